@@ -19,7 +19,7 @@ use crate::config::program::{ApplicationSettings, Program};
 use crate::context::Context;
 use crate::dev::DevCluster;
 use crate::settings::Settings;
-use crate::singleton::Singleton;
+use crate::singleton::{JobStart, Singleton};
 use crate::worker::WorkerDeclaration;
 
 type Task<T> = BoxFuture<'static, Result<T, BoxError>>;
@@ -156,6 +156,11 @@ impl App {
     /// After an error or a panic, the job starts again on some node, with a delay of up to 30
     /// seconds. After it returns `Ok`, it starts again only when another node takes over.
     ///
+    /// If the node's process ends, even by `kill -9`, or the job blocks its runtime, the job may be the
+    /// cause. So that it cannot take the quorum, it starts again only when that node is healthy, or has
+    /// been down for ten minutes. If that keeps happening, the job is set aside. See
+    /// `docs/concepts/failure-modes.md`.
+    ///
     /// ```
     /// use std::time::Duration;
     ///
@@ -176,7 +181,7 @@ impl App {
     where
         F: Future<Output = Result<(), Error>> + Send + 'static,
     {
-        let start = move |store| job(store).boxed();
+        let start = move |start: JobStart| job(start.store).boxed();
         let lock = format!("{}/{name}", self.program.name);
         self.singletons.push(Singleton { lock, start: Arc::new(start) });
         self
@@ -189,7 +194,13 @@ impl App {
     /// `setup` runs on the application's Tokio runtime, while the node joins its cluster, votes and
     /// serves Hearth's API. Its calls of the store wait for a quorum, however long that takes. Until
     /// it returns, `/readyz` fails, `app.listen` refuses connections, and no job runs on this node.
-    /// An error stops the node. On a compute-only node, every call of the store is one.
+    ///
+    /// After an error or a panic, the node logs it and stays in that state, so that an operator can
+    /// correct the data. A restart runs the setup again. A compute-only node, on which every call of the
+    /// store fails, exits instead.
+    ///
+    /// **The setup's store has the rights of the application**, even behind a [`Role`](crate::Role). To
+    /// act as the client, a handler must extract `Store` itself, and not take it from `State`.
     ///
     /// ```
     /// use axum::{Router, routing::get};

@@ -1,13 +1,13 @@
 //! A node within a program that has its own `main`.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::anyhow;
 use hearth_monitoring::logs::recent::RecentLogs;
-use hearth_node::request::health::pending_setup;
 use hearth_node::runtime;
 use hearth_store::Store;
 use tokio::runtime::Handle;
@@ -48,6 +48,7 @@ pub struct Node {
     app_address: SocketAddr,
     command: watch::Sender<Command>,
     exit: Exit,
+    setup_failure: Arc<OnceLock<NodeError>>,
     thread: JoinHandle<()>,
     pub(crate) runtimes: Runtimes,
 }
@@ -57,6 +58,15 @@ pub struct Node {
 pub(crate) struct Runtimes {
     pub(crate) node: Handle,
     pub(crate) application: Handle,
+}
+
+/// The parts of a [`Node`] that exist once it listens.
+struct Listening {
+    context: Context,
+    http_address: SocketAddr,
+    app_address: SocketAddr,
+    setup_failure: Arc<OnceLock<NodeError>>,
+    runtimes: Runtimes,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -90,8 +100,17 @@ impl App {
         });
         let thread = thread.map_err(NodeError::other)?;
         match listening.await {
-            Ok((context, http_address, app_address, runtimes)) => {
-                Ok(Node { context, http_address, app_address, command, exit, thread, runtimes })
+            Ok(Listening { context, http_address, app_address, setup_failure, runtimes }) => {
+                Ok(Node {
+                    context,
+                    http_address,
+                    app_address,
+                    command,
+                    exit,
+                    setup_failure,
+                    thread,
+                    runtimes,
+                })
             }
             Err(_) => Err(wait_for_failure(exit).await),
         }
@@ -118,11 +137,18 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
+    ///
+    /// Also fails with [`NodeErrorKind::Application`] if the setup does. **The node then keeps running,
+    /// and so should your program**: if every node exits, nobody can correct the row that the setup
+    /// could not read.
     pub async fn ready(&self) -> Result<(), NodeError> {
-        while self.context.state().is_some_and(|it| pending_setup(&it).is_some())
+        while self.context.state().is_some_and(|it| it.is_setting_up.load(Ordering::Relaxed))
             && self.exit.borrow().is_none()
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        if let Some(error) = self.setup_failure.get() {
+            return Err(error.clone());
         }
         match self.context.ready().await {
             Ok(()) => Ok(()),
@@ -189,7 +215,7 @@ fn run(
     app: App,
     mut options: NodeOptions,
     mut commands: watch::Receiver<Command>,
-    listens: oneshot::Sender<(Context, SocketAddr, SocketAddr, Runtimes)>,
+    listens: oneshot::Sender<Listening>,
 ) -> anyhow::Result<()> {
     let (runtime, application) = (runtime::new("node")?, runtime::new("application")?);
     descriptors::apply_budget(&mut options, descriptors::current_limit())?;
@@ -207,7 +233,13 @@ fn run(
         let context = Context::new(state.insert(Arc::clone(&serving.state)));
         let runtimes =
             Runtimes { node: Handle::current(), application: application.handle().clone() };
-        drop(listens.send((context, serving.http_address, serving.app_address, runtimes)));
+        drop(listens.send(Listening {
+            context,
+            http_address: serving.http_address,
+            app_address: serving.app_address,
+            setup_failure: Arc::clone(&serving.setup_failure),
+            runtimes,
+        }));
         // This also completes if the node is dropped.
         let stop = async { drop(commands.wait_for(|it| *it != Command::Run).await) };
         let stopping = serving.run_until(stop).await?;

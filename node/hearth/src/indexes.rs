@@ -147,7 +147,7 @@ impl From<Error> for BuildError {
     fn from(error: Error) -> Self {
         match error.code() {
             Code::NoLeader | Code::OutcomeUnknown | Code::Overloaded => Self::Outage,
-            _ => Self::Failure(error.detail().to_owned(), Violations::default()),
+            _ => Self::Failure(error.full_detail().to_owned(), Violations::default()),
         }
     }
 }

@@ -73,6 +73,7 @@ mod singleton;
 pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
+mod watchdog;
 mod worker;
 
 pub use app::App;

@@ -57,7 +57,8 @@ fn main(app: App) -> ExitCode {
         }
     };
     // Otherwise, each node of `dev` would report this, and `--check-config` would not.
-    if let Err(error) = app.check_indexes() {
+    let is_store_only = matches!(&action, Action::Node(options) if options.is_store_only);
+    if !is_store_only && let Err(error) = app.check_indexes() {
         print_error(&error.to_string());
         return ExitCode::FAILURE;
     }

@@ -1,4 +1,5 @@
-//! `hearthd` with a router on `app.listen`, for the tests of proxies, access and transactions.
+//! `hearthd` with a router on `app.listen`, for the tests of proxies, access, transactions and bad
+//! releases.
 
 #[path = "../tests/common/lists.rs"]
 mod lists;
@@ -8,6 +9,7 @@ use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -18,7 +20,8 @@ use axum::response::IntoResponse;
 use axum::routing::{any, get, post};
 use axum::{Json, Router};
 use futures_util::{StreamExt, stream};
-use hearth::{BoxError, Error, Principal, Result, Role, Store, Table};
+use hearth::{App, BoxError, Error, Key, Principal, Result, Role, Store, Table};
+use hearthd::ComputeSettings;
 use hyper_util::rt::TokioIo;
 use socketioxide::SocketIo;
 use socketioxide::extract::{AckSender, Data, SocketRef};
@@ -50,7 +53,35 @@ fn main() -> ExitCode {
         .route("/tunnel", get(tunnel))
         .route_service("/grpc.health.v1.Health/{method}", health)
         .layer(socket_io);
-    hearthd::app().serve(router).main()
+    with_bug(router, &std::env::var("BUG").unwrap_or_default()).main()
+}
+
+/// Returns a release that has this kind of bug, or none.
+#[allow(clippy::panic, reason = "it is one of the bugs")]
+fn with_bug(router: Router, bug: &str) -> App {
+    let app = hearthd::app();
+    match bug {
+        "main" => panic!("a bug in main"),
+        "setup" => app.setup(async |app, _: ComputeSettings, node| {
+            node.store().get(Key::<u32>::new("limit")).await?;
+            Ok(app.serve(router))
+        }),
+        "deadlock" => app.serve(router.route("/deadlock", get(deadlock))),
+        "job" => app.serve(router).singleton("abort", async |store| {
+            while !matches!(store.get(Key::<u8>::new("poison")).await, Ok(Some(_))) {
+                sleep(Duration::from_millis(100)).await;
+            }
+            // An abort would leave core files.
+            std::process::exit(134)
+        }),
+        _ => app.serve(router),
+    }
+}
+
+async fn deadlock() {
+    static LOCK: Mutex<()> = Mutex::new(());
+    let _first = LOCK.lock();
+    let _second = LOCK.lock();
 }
 
 async fn quiet(Path(seconds): Path<u64>) -> Body {

@@ -12,7 +12,7 @@ use hearth::{App, BoxError, Context, DevCluster};
 use hearth_compute::very_important_value::LOCK_VARIABLE;
 use hearth_http::endpoint::Endpoint;
 
-use crate::settings::ComputeSettings;
+pub use crate::settings::ComputeSettings;
 
 /// Returns the application.
 pub fn app() -> App {

@@ -21,7 +21,8 @@ const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 const POOL_CPU_PERCENT: u32 = 10;
 
 #[derive(clap::Args)]
-pub(crate) struct ComputeSettings {
+#[doc(hidden)]
+pub struct ComputeSettings {
     /// Number of precomputed /cpu sums to keep ready. 0 computes every sum on demand
     #[arg(long, default_value_t = 10_240, value_name = "N", value_parser = parse_pool_size)]
     compute_cpu_pool: usize,

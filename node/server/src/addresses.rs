@@ -20,6 +20,8 @@ pub struct TrustConfig {
     pub always_check_host: bool,
     /// Proxies trusted to report the client's address.
     pub proxies: Vec<IpNet>,
+    /// Whether an anonymous client has the application's roles while the cluster has no credentials.
+    pub has_open_roles: bool,
 }
 
 /// Validates a name: 1 to 64 letters, digits, dots, dashes or underscores, which is safe in lists,

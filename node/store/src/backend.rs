@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 
+pub use crate::error::UnloggedError;
 pub use crate::index::declaration::Declaration;
 pub use crate::index::violations::Violations;
 pub use crate::range::KeyRange;

@@ -8,6 +8,7 @@ use axum_core::BoxError;
 use axum_core::response::{IntoResponse, Response};
 use hearth_api::error::{Code, Outcome, ProblemDetails};
 use hearth_api::headers::PROBLEM_JSON;
+use http::StatusCode;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 
 /// A result whose error is an [`Error`] by default.
@@ -18,6 +19,11 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// A handler that returns it responds with the status of its [`Code`] and a problem details object
 /// (RFC 9457), like Hearth's own endpoints. If the handler has already written to the store, a node
 /// reports the outcome as unknown and the request as not retryable.
+///
+/// The response names no key, because keys are often mail addresses or secrets. Such details are only
+/// in the error's `Display`, which a node logs with the request's ID. An error that only the
+/// application can correct, such as a transaction beyond its limits, has the status 500 whatever its
+/// code.
 ///
 /// ```
 /// use std::error::Error as _;
@@ -36,6 +42,10 @@ pub struct Error(Box<Parts>);
 struct Parts {
     code: Code,
     detail: String,
+    /// Replaces `detail` everywhere but in a response.
+    private_detail: Option<String>,
+    /// Whether it is not the client's fault, although the code has a 4xx status.
+    is_misuse: bool,
     /// Not sent to the client, because it may quote stored data.
     cause: Option<Arc<dyn std::error::Error + Send + Sync>>,
     outcome: Outcome,
@@ -52,6 +62,8 @@ impl Error {
         Self(Box::new(Parts {
             code,
             detail: detail.into(),
+            private_detail: None,
+            is_misuse: false,
             cause: None,
             outcome: code.outcome(),
             is_retryable: code.retryable(),
@@ -78,11 +90,53 @@ impl Error {
     /// Returns the error for a request with two `options` that exclude each other.
     pub(crate) fn exclusive(options: &str) -> Self {
         Self::new(Code::InvalidParameter, format!("{options} cannot be combined. Remove one"))
+            .misuse()
+    }
+
+    /// Keeps the detail from the client, as is necessary if it may name a key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn private(mut self) -> Self {
+        let public = format!("{}. See the node's log", self.response_code().title().to_lowercase());
+        let detail = std::mem::replace(&mut self.0.detail, public);
+        self.0.private_detail.get_or_insert(detail);
+        self
+    }
+
+    /// Marks an error that only the application can correct.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn misuse(mut self) -> Self {
+        self.0.is_misuse = true;
+        self.0.is_retryable = false;
+        self.0.retry_after = None;
+        self.private()
+    }
+
+    /// Classifies the error of a node, which was written for a client that may know its keys.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_backend(self) -> Self {
+        match self.code() {
+            // These concern no key, and come in numbers that would flood the log.
+            Code::NoLeader
+            | Code::NoQuorum
+            | Code::OutcomeUnknown
+            | Code::Overloaded
+            | Code::IdempotencyFull
+            | Code::StorageFull
+            | Code::Duplicate
+            | Code::OutOfBounds
+            | Code::IndexUnavailable
+            | Code::LevelTooLow => self,
+            Code::NotAnInteger | Code::ResultTooLarge | Code::PrefixTooLarge => self.misuse(),
+            _ => self.private(),
+        }
     }
 
     pub(crate) fn with_key(mut self, key: &str) -> Self {
         self.0.key = Some(key.to_owned());
-        self
+        self.private()
     }
 
     /// Returns the whole key of an entry whose name or value cannot be decoded. The code is then
@@ -161,9 +215,19 @@ impl Error {
         self.0.retry_after
     }
 
-    /// Returns the description for the client.
+    /// Returns the description for the client, which names no key. `Display` has the full one.
     pub fn detail(&self) -> &str {
         &self.0.detail
+    }
+
+    #[doc(hidden)]
+    pub fn full_detail(&self) -> &str {
+        self.0.private_detail.as_deref().unwrap_or(&self.0.detail)
+    }
+
+    #[doc(hidden)]
+    pub fn response_code(&self) -> Code {
+        if self.0.is_misuse { Code::Internal } else { self.code() }
     }
 
     #[doc(hidden)]
@@ -174,9 +238,11 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.code().as_str(), self.detail())?;
+        write!(f, "{}: {}", self.code().as_str(), self.full_detail())?;
         let cause = self.0.cause.iter().map(ToString::to_string);
-        cause.filter(|cause| cause != self.detail()).try_for_each(|cause| write!(f, " ({cause})"))
+        cause
+            .filter(|cause| cause != self.full_detail())
+            .try_for_each(|cause| write!(f, " ({cause})"))
     }
 }
 
@@ -190,19 +256,49 @@ impl std::error::Error for Error {
 /// the outcome of the request.
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
+        let code = self.response_code();
         let details = ProblemDetails {
             retryable: self.is_retryable(),
             outcome: self.outcome(),
             index: self.index().map(Into::into),
-            ..ProblemDetails::new(self.code(), self.detail())
+            ..ProblemDetails::new(code, self.detail())
         };
         let mut response =
-            (self.code().status(), [(CONTENT_TYPE, PROBLEM_JSON)], details.to_json())
-                .into_response();
+            (code.status(), [(CONTENT_TYPE, PROBLEM_JSON)], details.to_json()).into_response();
         if let Some(delay) = self.retry_after() {
             response.headers_mut().insert(RETRY_AFTER, delay.as_secs().max(1).into());
         }
+        if self.0.private_detail.is_some() || code.status() == StatusCode::INTERNAL_SERVER_ERROR {
+            response.extensions_mut().insert(UnloggedError(Some(self.clone())));
+        }
         response.extensions_mut().insert(self);
         response
+    }
+}
+
+/// The extension of a response that does not say all about its error. Outside a node, or if a layer
+/// discards the response, dropping it logs the error.
+#[derive(Debug, Clone)]
+pub struct UnloggedError(Option<Error>);
+
+impl UnloggedError {
+    /// Logs the error as that of a request.
+    pub fn log(mut self, request_id: &str, route: &str) {
+        self.write(Some(request_id), Some(route));
+    }
+
+    fn write(&mut self, request_id: Option<&str>, route: Option<&str>) {
+        let Some(error) = self.0.take() else { return };
+        if error.response_code().status().is_server_error() {
+            tracing::error!(request_id, route, %error, "a handler failed");
+        } else {
+            tracing::info!(request_id, route, %error, "a handler refused a request");
+        }
+    }
+}
+
+impl Drop for UnloggedError {
+    fn drop(&mut self) {
+        self.write(None, None);
     }
 }

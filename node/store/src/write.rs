@@ -59,7 +59,7 @@ impl Store {
             Some((key, Condition::Exists)) => format!("{key:?} does not exist"),
             Some((key, Condition::Revision(it))) => format!("{key:?} does not have revision {it}"),
         };
-        Err(Error::new(Code::PreconditionFailed, detail))
+        Err(Error::new(Code::PreconditionFailed, detail).private())
     }
 }
 

@@ -106,7 +106,7 @@ async fn run_read<T: Send + 'static>(
     task.spawn(read);
     let result = task.join_next().await.ok_or_else(|| Error::internal("the read has no task"))?;
     result.map_err(Error::internal)?.map_err(|error| match error.code() {
-        Code::Compacted => Error::new(Code::PreconditionFailed, error.detail()),
+        Code::Compacted => Error::new(Code::PreconditionFailed, error.full_detail()).private(),
         _ => error,
     })
 }

@@ -37,7 +37,7 @@ impl From<ClientError> for Error {
                     problem.outcome,
                     problem.retryable && problem.outcome == Outcome::NotApplied,
                 );
-                let error = problem.index.iter().fold(error, Self::with_index);
+                let error = problem.index.iter().fold(error.of_backend(), Self::with_index);
                 return problem.retry_after.into_iter().fold(error, Self::with_retry_after);
             }
             ClientError::Unreachable { .. } => Code::NoLeader,
@@ -46,7 +46,9 @@ impl From<ClientError> for Error {
             ClientError::Protocol { .. } => Code::Internal,
             ClientError::Usage(_) | ClientError::Tls { .. } => Code::InvalidRequest,
         };
+        // The text has the addresses of the nodes, and may have the URL of a key.
         Self::new(code, error.to_string())
+            .private()
             .with_outcome(error.outcome(), code.retryable())
             .with_cause(error)
     }

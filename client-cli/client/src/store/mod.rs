@@ -204,7 +204,8 @@ fn key_text(key: String, binary_key: Option<Bytes>) -> Result<String> {
         Some(_) => Err(Error::new(
             Code::UnexpectedValue,
             format!("the key {key:?} is not UTF-8. Delete it"),
-        )),
+        )
+        .private()),
     }
 }
 

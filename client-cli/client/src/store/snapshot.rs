@@ -152,7 +152,7 @@ impl Snapshot {
                 let detail = format!(
                     "the lock {name:?} is not held with the token {token}. Acquire it again"
                 );
-                return Err(Error::new(Code::LockLost, detail));
+                return Err(Error::new(Code::LockLost, detail).private());
             }
         }
         Ok(())

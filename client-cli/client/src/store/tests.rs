@@ -109,7 +109,7 @@ async fn a_range_on_the_previous_release_names_the_upgrade() {
     let ranges =
         vec![(KeyRange { index: None, prefix: "a".into(), start: "a".into(), end: None }, 0)];
     let result = begin(server.client()).await.commit(Commit { ranges, ..Commit::default() }).await;
-    assert!(result.unwrap_err().detail().ends_with("hearth cluster upgrade --commit"));
+    assert!(result.unwrap_err().to_string().ends_with("hearth cluster upgrade --commit"));
 }
 
 #[tokio::test]
@@ -199,5 +199,5 @@ async fn an_index_on_the_previous_release_names_the_upgrade() {
     let server = MockServer::start(vec![text_reply(404, "application/problem+json", body)]).await;
     let error = begin(server.client()).await.list(index_query()).await.unwrap_err();
     assert_eq!(error.code(), Code::IndexUnavailable);
-    assert!(error.detail().ends_with("hearth cluster upgrade --commit"));
+    assert!(error.to_string().ends_with("hearth cluster upgrade --commit"));
 }

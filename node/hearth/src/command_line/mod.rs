@@ -1,7 +1,7 @@
 //! The command line of `App::main`: its subcommands, and the settings of a node.
 
 use std::ffi::{OsStr, OsString};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
@@ -13,7 +13,7 @@ use crate::config::options::{self, NodeOptions};
 use crate::config::program::Program;
 use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Source;
-use crate::config::{help, otel, resolve, variables};
+use crate::config::{help, otel, resolve, values, variables};
 use crate::dev::options::DevOptions;
 use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
 
@@ -185,13 +185,17 @@ fn parse_action(
         None => {
             let cli =
                 Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
+            let is_store_only = cli.settings.store_only
+                || env_value("HEARTH_STORE_ONLY".as_ref())
+                    .is_some_and(|text| values::parse_bool(&text.to_string_lossy()) == Ok(true));
+            let mut read = |path: &Path, label: String| {
+                read_config_file(program, path, &label, is_store_only, &mut warnings)
+            };
             let entries = match (&cli.config, env_value(CONFIG_VARIABLE.as_ref())) {
-                (Some(path), _) => read_config_file(program, path, &path.display().to_string())?,
-                (None, Some(path)) => read_config_file(
-                    program,
-                    path.as_ref(),
-                    &format!("{CONFIG_VARIABLE}: {}", path.display()),
-                )?,
+                (Some(path), _) => read(path, path.display().to_string())?,
+                (None, Some(path)) => {
+                    read(path.as_ref(), format!("{CONFIG_VARIABLE}: {}", path.display()))?
+                }
                 (None, None) => Vec::new(),
             };
             (collect_flags(&program.keys(), env_value, &entries, &mut sources)?, 1)

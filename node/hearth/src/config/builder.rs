@@ -172,8 +172,12 @@ impl Config {
                 .map_err(|reason| ConfigError(format!("{}: {reason}", sources.name_of(id))))?;
             flags.extend(converted);
         }
+        let mut warnings = Vec::new();
         if let Some(path) = &self.file {
-            let entries = layers::read_config_file(program, path, &path.display().to_string())?;
+            let label = path.display().to_string();
+            let is_store_only = flags.iter().any(|flag| flag == "--store-only");
+            let entries =
+                layers::read_config_file(program, path, &label, is_store_only, &mut warnings)?;
             flags.extend(layers::collect_flags(&keys, |_| None, &entries, &mut sources)?);
         }
         for key in keys.get_arguments().filter(|key| key.is_required_set()) {
@@ -186,6 +190,7 @@ impl Config {
         let matches = keys.try_get_matches_from(flags).map_err(invalid)?;
         let settings = Settings::from_arg_matches(&matches).map_err(invalid)?;
         let (mut options, _) = resolve::node_options(program, settings, &matches, &sources)?;
+        options.warnings.extend(warnings);
         for id in SUBSCRIBER_KEYS.into_iter().filter(|id| sources.contains(id)) {
             let message = format!(
                 "{}: has no effect with App::start. Configure your tracing subscriber instead",

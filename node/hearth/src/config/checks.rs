@@ -100,6 +100,7 @@ fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
         ("initial_cluster", s.initial_cluster.is_some()),
         ("replace", s.replace.is_some()),
         ("rejoin", s.rejoin),
+        ("store_only", s.store_only),
         ("bootstrap_backup", s.bootstrap_backup.is_some()),
         ("etcd.listen", s.etcd_listen.is_some()),
         ("backup.interval", s.backup_interval.is_some()),

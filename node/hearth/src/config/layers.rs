@@ -49,18 +49,31 @@ pub(crate) fn collect_flags(
 
 /// Returns the entries of the file, each paired with the file's name. `label` identifies the file
 /// in read errors.
+///
+/// With `store_only`, here or in the file, an unknown key is only one of the `warnings`, so that `hearthd`
+/// can read the file of an application.
 pub(crate) fn read_config_file(
     program: &Program,
     path: &Path,
     label: &str,
+    is_store_only: bool,
+    warnings: &mut Vec<String>,
 ) -> Result<Vec<(String, Entry)>, ConfigError> {
     let file = path.display();
     let (keys, documented_name) = (program.keys(), |id: &str| documented_name(id, program.tables));
     let mut entries: Vec<(String, Entry)> = Vec::new();
-    for entry in file::read(path).map_err(|reason| ConfigError(format!("{label}: {reason}")))? {
+    let all = file::read(path).map_err(|reason| ConfigError(format!("{label}: {reason}")))?;
+    let is_store_only =
+        is_store_only || all.iter().any(|it| it.key == "store_only" && it.values == ["true"]);
+    for entry in all {
         let Entry { key, line, .. } = &entry;
-        find_key(&keys, key, program.tables)
-            .map_err(|reason| ConfigError(format!("{file}: line {line}: {reason}")))?;
+        if let Err(reason) = find_key(&keys, key, program.tables) {
+            if !is_store_only {
+                return Err(ConfigError(format!("{file}: line {line}: {reason}")));
+            }
+            warnings.push(format!("{file}: line {line}: {}: ignored", documented_name(key)));
+            continue;
+        }
         if let Some((_, first)) = entries.iter().find(|(_, other)| other.key == *key) {
             return Err(ConfigError(format!(
                 "{file}: line {line}: duplicate key {}, first defined on line {}",

@@ -13,6 +13,9 @@ const MIB: u64 = 1 << 20;
 pub(crate) const QUOTA_BYTES_MIN: u64 = MIB;
 /// Memory for the process itself and for changes that are not on disk yet.
 const RESERVED_BYTES: u64 = 128 * MIB;
+/// The most that a connection to `app.listen` holds outside its handlers: hyper doubles its buffer of
+/// 64 KiB at most once.
+const CONNECTION_BYTES: u64 = 128 << 10;
 
 /// Fits the settings that are not `is_explicit` to `limit_bytes` of memory. Returns a warning if an
 /// explicit `storage.memory_bytes_max` is too large for it.
@@ -30,6 +33,10 @@ pub(crate) fn fit_defaults(
         if !is_explicit(key) {
             *setting = (*setting).min(ByteSize(whole_mib(limit_bytes / divisor).max(8 * MIB)));
         }
+    }
+    if !is_explicit("app_connections_max") {
+        let fitting = usize::try_from(limit_bytes / 4 / CONNECTION_BYTES).unwrap_or(usize::MAX);
+        settings.app_connections_max = settings.app_connections_max.min(fitting);
     }
     let fitting = whole_mib((limit_bytes.saturating_sub(RESERVED_BYTES) / 3).max(limit_bytes / 16));
     let default = fitting.min(settings.storage_data_bytes_max.as_u64());

@@ -28,5 +28,5 @@ pub(crate) mod program;
 pub(crate) mod resolve;
 pub(crate) mod settings;
 pub(crate) mod sources;
-mod values;
+pub(crate) mod values;
 pub(crate) mod variables;

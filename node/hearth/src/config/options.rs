@@ -78,6 +78,7 @@ pub struct NodeOptions {
     pub(crate) rejoin: bool,
     pub(crate) rejoin_if_removed: bool,
     pub(crate) is_compute_only: bool,
+    pub(crate) is_store_only: bool,
     pub(crate) application_settings: ApplicationSettings,
     /// Number of file descriptors that the application has reserved.
     pub(crate) application_descriptors: usize,
@@ -180,6 +181,7 @@ impl NodeOptions {
                 hosts: allowed_hosts(s),
                 always_check_host: !s.http_hosts.is_empty(),
                 proxies: s.http_proxies.clone(),
+                has_open_roles: s.app_open_roles,
             },
             admin_listen: s.http_admin_listen.clone(),
             etcd: s.etcd_listen.as_ref().filter(|_| cfg!(feature = "etcd")).map(|listen| {
@@ -205,6 +207,7 @@ impl NodeOptions {
             rejoin: s.rejoin,
             rejoin_if_removed: s.cluster_rejoin_if_removed,
             is_compute_only: s.compute_only,
+            is_store_only: s.store_only,
             application_settings: Box::new(()),
             application_descriptors: 0,
             store: store_options(s),

@@ -22,7 +22,13 @@ pub(crate) fn node_options(
     if !sources.contains("name") {
         settings.name = settings.default_name();
     }
-    if program.has_listener() {
+    if settings.store_only {
+        // Neither a taken port nor a missing certificate must keep the store from starting.
+        settings.app_listen = None;
+        settings.app_tls_cert = None;
+        settings.app_tls_key = None;
+        settings.app_client_certs = false;
+    } else if program.has_listener() {
         settings.app_listen.get_or_insert_with(|| DEFAULT_APP_LISTEN.to_owned());
     } else if let Some(key) = ["app_listen", "app_tls_cert"].iter().find(|it| sources.contains(it))
     {
@@ -61,8 +67,9 @@ pub(crate) fn node_options(
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
     let mut options = NodeOptions::new(&settings, program.name, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
+    let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearth_raft::Application {
-        name: program.name.to_owned(),
+        name: stands_in_for.unwrap_or(program.name).to_owned(),
         version: program.version.to_owned(),
         accepted: settings.accept_application.clone(),
     });

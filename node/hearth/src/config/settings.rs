@@ -150,6 +150,10 @@ keys! {
         /// takes this program's name once all members run it. Remove this setting afterwards
         #[arg(value_name = "NAME")]
         pub accept_application: Option<String>,
+        /// Run the store without the application's setup, routes and jobs, to repair its data. The
+        /// node votes and serves Hearth's API, but is not ready. With accept_application, it stands
+        /// in for that application, and renames nothing
+        pub store_only: bool,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
         pub request_timeout: Duration,
@@ -247,7 +251,8 @@ keys! {
         pub app_listen: Option<String>,
         /// Maximum number of open connections to app.listen, including WebSockets. Further
         /// connections wait to be accepted. It is lowered to a quarter of the file
-        /// descriptor limit (ulimit -Hn), so that handlers can open files
+        /// descriptor limit (ulimit -Hn), so that handlers can open files, and by default to 2 for
+        /// each MiB of memory
         #[arg(default_value_t = 20_000, value_name = "N")]
         pub app_connections_max: usize,
         /// Close a connection to app.listen that waits only for its client, and moves no data for
@@ -265,6 +270,9 @@ keys! {
         pub app_client_certs: bool,
         /// Allow a non-loopback app.listen without TLS, as behind a proxy that terminates TLS
         pub app_insecure: bool,
+        /// While the cluster has no credentials, give every role of the application to direct clients
+        /// of a loopback app.listen. `dev` sets this. Never set it behind a proxy or a tunnel
+        pub app_open_roles: bool,
 
         /// PEM certificate chain for HTTPS. All security files are reloaded when they change and on
         /// SIGHUP [default: no TLS]

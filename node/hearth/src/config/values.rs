@@ -131,7 +131,7 @@ pub(super) fn parse_peer_address(text: &str) -> Result<String, String> {
 }
 
 /// Parses the common spellings of true and false.
-pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
+pub(crate) fn parse_bool(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "1" | "yes" | "on" | "true" => Ok(true),
         "0" | "no" | "off" | "false" => Ok(false),

@@ -191,6 +191,7 @@ pub(super) fn node_args(options: &DevOptions, index: u16) -> Vec<String> {
         .chain(etcd.map(|address| ("--etcd-listen", address.to_string())))
         .chain(options.app_address(index).map(|address| ("--app-listen", address.to_string())))
         .flat_map(|(flag, value)| [flag.to_owned(), value])
+        .chain(["--app-open-roles".to_owned()])
         .collect()
 }
 

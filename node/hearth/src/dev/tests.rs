@@ -70,6 +70,7 @@ fn node_args_include_identity_and_peers() {
             "127.0.0.1:7081",
             "--initial-cluster",
             "n1=127.0.0.1:7080,n2=127.0.0.1:7081,n3=127.0.0.1:7082",
+            "--app-open-roles",
         ]
     );
 }

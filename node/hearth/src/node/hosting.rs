@@ -9,6 +9,7 @@ use axum::{BoxError, Router};
 use hearth_http::{application, router};
 use hearth_monitoring::metrics::gauge;
 use hearth_node::limits::RequestLimits;
+use hearth_node::request::application_health::ApplicationState;
 use hearth_node::request::node_state::NodeState;
 use hearth_node::security::Security;
 use hearth_node::server::listener::{self, ConnectionLimit};
@@ -22,7 +23,7 @@ use crate::app::{App, ShutdownHook};
 use crate::config::options::NodeOptions;
 use crate::config::program::ApplicationSettings;
 use crate::context::Context;
-use crate::error::{NodeError, NodeErrorKind};
+use crate::error::{NodeError, NodeErrorKind, format_error_chain};
 use crate::singleton::Singleton;
 use crate::worker::Worker;
 
@@ -139,6 +140,20 @@ impl Application {
         tracing::info!(%address, "the application is listening");
         let limit = ConnectionLimit::new(options.app.connections_max);
         Ok(Some(listener::spawn(listener, server, limit, stopped)))
+    }
+
+    /// Gives up an application whose setup has failed. The store keeps running, because the remedy may
+    /// be to correct its data.
+    pub(crate) fn abandon(&mut self, state: &NodeState, error: &NodeError) {
+        tracing::error!(
+            "{}. This node keeps voting and serving Hearth's API, but is not ready. Correct the \
+             cause, and restart it",
+            format_error_chain(&error.clone().into())
+        );
+        self.socket = None;
+        self.singletons.clear();
+        self.workers.clear();
+        state.application_health.set_state(ApplicationState::SetupFailed);
     }
 
     /// Runs the shutdown hooks, for at most `timeout` together.

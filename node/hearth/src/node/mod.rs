@@ -7,13 +7,13 @@ pub(crate) mod check;
 mod compute_only;
 mod hosting;
 mod listeners;
-mod quorum_guard;
+pub(crate) mod quorum_guard;
 mod store;
 
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::anyhow;
@@ -23,6 +23,7 @@ use hearth_http::routes;
 use hearth_monitoring::logs::recent::RecentLogs;
 use hearth_monitoring::registry;
 use hearth_node::request::access::AccessControl;
+use hearth_node::request::application_health::ApplicationState;
 use hearth_node::request::backups::BackupTracker;
 use hearth_node::request::cluster_state;
 use hearth_node::request::diagnostics::Diagnostics;
@@ -41,13 +42,13 @@ use tokio::task::JoinHandle;
 use crate::app::App;
 use crate::backups::location::BackupDirectory;
 use crate::backups::{self, BackupMetrics};
-use crate::config;
 use crate::config::options::NodeOptions;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind as Kind};
 use crate::node::hosting::Application;
 use crate::node::listeners::{bind_listeners, serve_clients};
 use crate::node::store::{open_store, publish_store};
+use crate::{config, watchdog};
 
 /// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
 /// that work finishing.
@@ -84,6 +85,10 @@ pub(crate) struct Serving {
     pub(crate) http_address: SocketAddr,
     /// The address of the application's router.
     pub(crate) app_address: SocketAddr,
+    /// Set if the application's setup fails, which the node outlives.
+    pub(crate) setup_failure: Arc<OnceLock<NodeError>>,
+    /// The version of the application.
+    version: &'static str,
     options: NodeOptions,
     security: Arc<Security>,
     /// `None` on a compute-only node.
@@ -106,6 +111,9 @@ pub(crate) async fn serve(
     mut options: NodeOptions,
     mut host: Host,
 ) -> anyhow::Result<Serving> {
+    if options.is_store_only {
+        app = App::new(app.program.name, app.program.version);
+    }
     app.check_indexes()?;
     for warning in options.warnings() {
         tracing::warn!("{warning}");
@@ -126,6 +134,14 @@ pub(crate) async fn serve(
         .map_err(|error| NodeError::new(Kind::Bind, error))?;
     let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
     let state = new_state(&options, &security, &host)?;
+    if options.is_store_only {
+        tracing::warn!(
+            "store_only is set, so this node runs no setup, routes or jobs, and is not ready"
+        );
+        state.application_health.set_state(ApplicationState::StoreOnly);
+    } else if app.program.has_router || !app.singletons.is_empty() || !app.workers.is_empty() {
+        tokio::spawn(watchdog::run(Arc::clone(&state)));
+    }
     // Alerts take the youngest backup of any node, so one without a store must report none.
     let registry = if options.is_compute_only { &Registry::new() } else { &host.registry };
     let backups = backups.zip(Some(BackupMetrics::register(registry, &state.backups)?));
@@ -156,6 +172,8 @@ pub(crate) async fn serve(
         state,
         http_address,
         app_address,
+        setup_failure: Arc::default(),
+        version: program.version,
         options,
         security,
         peer_listener,
@@ -172,13 +190,13 @@ pub(crate) async fn serve(
 pub(crate) struct Stopping {
     node: Serving,
     store: Option<Arc<RaftStore>>,
-    /// The reason why the store or the application's setup failed.
+    /// The reason why the node failed.
     pub(crate) failure: Option<NodeError>,
 }
 
 impl Serving {
     /// Opens the store while the application sets itself up, and runs until `shutdown` completes or
-    /// either of them fails.
+    /// the store fails.
     ///
     /// # Errors
     /// Fails if the store cannot be opened.
@@ -189,7 +207,7 @@ impl Serving {
         let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<RaftStore>>);
         let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
         let mut schedule = self.options.backups.take();
-        let Self { ref state, ref options, ref security, ref stop, notify, .. } = self;
+        let Self { ref state, ref options, ref security, ref stop, notify, version, .. } = self;
         let application = &mut self.application;
         if options.is_compute_only {
             notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
@@ -219,7 +237,14 @@ impl Serving {
                     };
                     match served.await {
                         Ok(task) => self.tasks.extend(task),
-                        Err(error) => break Some(NodeError::new(Kind::Application, error)),
+                        Err(error) => {
+                            let error = NodeError::new(Kind::Application, error);
+                            if options.is_compute_only {
+                                break Some(error);
+                            }
+                            application.abandon(state, &error);
+                            self.setup_failure.get_or_init(|| error);
+                        }
                     }
                     state.is_setting_up.store(false, Ordering::Relaxed);
                 }
@@ -229,12 +254,14 @@ impl Serving {
                 }
             }
             if let Some(store) = &store {
+                let shared = || (Arc::clone(state), Arc::clone(store), stop.subscribe());
                 for worker in application.workers.drain(..) {
-                    let run = worker.run(Arc::clone(state), Arc::clone(store), stop.subscribe());
-                    self.tasks.push(tokio::spawn(run));
+                    let (state, store, stopped) = shared();
+                    self.tasks.push(tokio::spawn(worker.run(state, store, version, stopped)));
                 }
                 for job in application.singletons.drain(..) {
-                    self.tasks.push(tokio::spawn(job.run(Arc::clone(state), stop.subscribe())));
+                    let (state, store, stopped) = shared();
+                    self.tasks.push(tokio::spawn(job.run(state, store, version, stopped)));
                 }
             }
         };

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep};
 
 /// The topic of the query that [`local_state`] responds to.
 pub(crate) const TOPIC: &str = "readiness";
-const READY: &str = "ready";
+pub(crate) const READY: &str = "ready";
 const STOPPING: &str = "stopping";
 const UNREADY: &str = "unready";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 
 use crate::config::options::NodeOptions;
 use crate::node::quorum_guard;
-use crate::{backups, recovery};
+use crate::{backups, recovery, watchdog};
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -82,6 +82,10 @@ pub(super) fn publish_store(
             match &*topic {
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
                 quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
+                watchdog::TOPIC => {
+                    let store = node.store.get().ok_or("the node is starting")?;
+                    Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())
+                }
                 contention::TOPIC => node.contention.handle(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
                 backups::TOPIC => {

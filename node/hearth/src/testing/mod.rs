@@ -107,8 +107,10 @@ impl Cluster {
         let ports: Vec<_> = ports.collect::<std::io::Result<_>>().map_err(NodeError::other)?;
         let peers = ports.iter().map(|(name, _, relay)| (name, relay.advertised.address));
         let mut config = config.initial_cluster(peers);
-        if !config.contains("backup_age_max") {
-            config = config.set("backup.age_max", "0s");
+        for (key, value) in [("backup_age_max", "0s"), ("app_open_roles", "true")] {
+            if !config.contains(key) {
+                config = config.set(key, value);
+            }
         }
         let members = ports.into_iter().map(|(name, http, relay)| {
             let config = config.clone().data_dir(directory.path().join(&name)).name(name);
@@ -179,6 +181,9 @@ impl Cluster {
 
     /// Stops a node as a crash does, if it is running. Its handlers and jobs are dropped at their
     /// next `await`, its connections are closed, and it hands over nothing.
+    ///
+    /// The jobs that it was running may have caused the crash, so they wait until it is
+    /// [restarted](Cluster::restart). To see them move at once, [pause](Cluster::pause) it.
     pub fn kill(&mut self, node: usize) {
         self.resume(node);
         self.members[node].node.take().into_iter().for_each(Node::kill);
@@ -188,7 +193,7 @@ impl Cluster {
     /// nodes then run and are connected, waits until they are ready.
     ///
     /// # Errors
-    /// See [`App::start`]. Also fails if an index cannot be built. The node then keeps running.
+    /// See [`App::start`]. Also fails if the setup does, or an index cannot be built. The node then keeps running.
     pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;

@@ -16,6 +16,9 @@ pub(super) const BATCH_ROWS_MAX: usize = BATCH_BYTES_MAX / ROW_OVERHEAD_BYTES;
 /// An interrupted job with more attempts waits for its backoff, because it may be crashing one node
 /// after another. The jitter also separates it from the jobs that ran beside it.
 const RESUMED_ATTEMPTS_MAX: u32 = 1;
+/// A job fails after this many crashes, even if it has attempts left.
+const CRASHES_MAX: u32 = 3;
+const CRASHED: &str = "its node crashed or was blocked during 3 attempts";
 const INTERRUPTED: &str = "the worker's node crashed, or lost contact with the cluster";
 /// Short enough that even a full store accepts it.
 const NO_SPACE_FOR_ERROR: &str = "store full; see the log";
@@ -26,7 +29,7 @@ pub(super) enum Step {
     /// Claims a waiting job.
     Start { due_ms: u64 },
     /// Claims a job whose attempt has no task.
-    Resume,
+    Resume { is_after_crash: bool },
     /// Records that the handler has succeeded.
     Complete,
     /// Records the handler's error.
@@ -84,7 +87,7 @@ impl Batch {
     ) -> Result<Self> {
         let mut bytes = 0;
         for (id, step) in steps {
-            let is_claim = matches!(step, Step::Start { .. } | Step::Resume);
+            let is_claim = matches!(step, Step::Start { .. } | Step::Resume { .. });
             if bytes >= BATCH_BYTES_MAX || (is_claim && self.claims.len() == claims_max) {
                 break;
             }
@@ -117,13 +120,19 @@ impl Batch {
                 tx.put_job(keys.failed(id), json);
             }
             (Step::Start { .. }, Ok(row)) => self.claim(tx, id, row)?,
-            (Step::Resume, Ok(row))
-                if row.attempts < attempts_max && row.attempts <= RESUMED_ATTEMPTS_MAX =>
-            {
-                self.outcomes.push((id, Outcome::Interrupted, None));
-                self.claim(tx, id, row)?;
+            (Step::Resume { is_after_crash }, Ok(mut row)) => {
+                if *is_after_crash {
+                    row.crashes = Some(row.crashes.unwrap_or(0).saturating_add(1));
+                }
+                if row.crashes >= Some(CRASHES_MAX) {
+                    self.fail(tx, id, row, CRASHED)?;
+                } else if row.attempts < attempts_max && row.attempts <= RESUMED_ATTEMPTS_MAX {
+                    self.outcomes.push((id, Outcome::Interrupted, None));
+                    self.claim(tx, id, row)?;
+                } else {
+                    self.fail(tx, id, row, INTERRUPTED)?;
+                }
             }
-            (Step::Resume, Ok(row)) => self.fail(tx, id, row, INTERRUPTED)?,
             (Step::Fail(error), Ok(row)) => self.fail(tx, id, row, error)?,
             (Step::Release { attempt }, Ok(mut row)) => {
                 row.attempts = attempt - 1;
@@ -147,7 +156,7 @@ impl Batch {
 
     fn fail(&mut self, tx: &Transaction, id: Id, mut row: JobRow, error: &str) -> Result<()> {
         row.set_error(if self.is_store_full { NO_SPACE_FOR_ERROR } else { error });
-        if row.attempts < self.queue.attempts {
+        if row.attempts < self.queue.attempts && row.crashes < Some(CRASHES_MAX) {
             let due_ms = tx.now_ms().saturating_add(self.queue.backoff_ms(row.attempts));
             tx.put_job(self.keys().waiting(due_ms, id), row.encode()?);
             self.record(id, Outcome::Retried, error);

@@ -18,6 +18,7 @@ use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use crate::singleton::{JobStart, PollTracker};
 use crate::worker::Worker;
 use crate::worker::batch::{BATCH_ROWS_MAX, Batch, Outcome, Step};
 use crate::worker::job::Job;
@@ -35,6 +36,8 @@ pub(super) struct Dispatcher<'a> {
     raft: &'a RaftStore,
     /// Fenced by the queue's lock.
     store: Store,
+    is_after_crash: bool,
+    tracker: PollTracker,
     tasks: JoinSet<Result<(), String>>,
     /// The job and the attempt of each task.
     running: HashMap<task::Id, (Id, u32)>,
@@ -45,12 +48,15 @@ pub(super) struct Dispatcher<'a> {
 }
 
 impl<'a> Dispatcher<'a> {
-    pub(super) fn new(worker: &'a Worker, raft: &'a RaftStore, store: Store) -> Self {
+    pub(super) fn new(worker: &'a Worker, raft: &'a RaftStore, start: JobStart) -> Self {
+        let JobStart { store, is_after_crash, tracker } = start;
         Self {
             worker,
             queue: worker.declaration.queue,
             raft,
             store,
+            is_after_crash,
+            tracker,
             tasks: JoinSet::new(),
             running: HashMap::new(),
             ended: Vec::new(),
@@ -73,7 +79,7 @@ impl<'a> Dispatcher<'a> {
             let changed = timeout(wait, changed_since(self.raft, self.queue.name, revision));
             tokio::select! {
                 biased;
-                _ = stopped.changed() => break,
+                Ok(()) = stopped.changed() => break,
                 Some(result) = self.tasks.join_next_with_id() => self.end(result),
                 _ = changed, if self.free_slots() > 0 => {}
             }
@@ -115,7 +121,8 @@ impl<'a> Dispatcher<'a> {
         let claimed =
             claimed.filter_map(|(key, _)| self.warn_if_none(key, keys.parse_running(key)));
         let interrupted = claimed.filter(|id| known.insert(*id));
-        steps.extend(interrupted.take(BATCH_ROWS_MAX).map(|id| (id, Step::Resume)));
+        let resume = Step::Resume { is_after_crash: self.is_after_crash };
+        steps.extend(interrupted.take(BATCH_ROWS_MAX).map(|id| (id, resume.clone())));
 
         let now_ms = self.raft.now_ms();
         let waiting = view.range(&KeyRange::prefix(keys.waiting_prefix()));
@@ -176,7 +183,7 @@ impl<'a> Dispatcher<'a> {
         let job = Job { store: self.store.clone(), queue: self.queue.name, id, attempt };
         let (handler, time_max) =
             (Arc::clone(&self.worker.declaration.handler), self.queue.timeout);
-        let task = self.tasks.spawn(async move {
+        let task = self.tasks.spawn(self.tracker.clone().track(async move {
             // This is retried too, because a later version of the application may decode it.
             let work = handler(job, payload.get())
                 .map_err(|error| format!("cannot decode the payload: {error}"))?;
@@ -185,7 +192,7 @@ impl<'a> Dispatcher<'a> {
                 Ok(result) => result.map_err(|error| describe(&error)),
                 Err(_) => Err(format!("the attempt exceeded the queue's timeout of {time_max:?}")),
             }
-        });
+        }));
         self.running.insert(task.id(), (id, attempt));
     }
 

@@ -23,9 +23,9 @@ use futures_util::future::BoxFuture;
 use hearth_monitoring::metrics::counter_vec;
 use hearth_node::request::node_state::NodeState;
 use hearth_raft::{LEVEL_10, RaftStore};
+use hearth_store::Queue;
 use hearth_store::queue::QueueOptions;
 use hearth_store::queue::layout::PREFIX;
-use hearth_store::{Queue, Store};
 use prometheus::{IntCounterVec, Registry};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, watch};
@@ -57,6 +57,9 @@ impl App {
     /// A job is complete when [`Job::transact`] commits, or `handler` returns `Ok`. After an error, a
     /// panic, a timeout or a crash, it runs again, until it has no [attempts](Queue::attempts) left.
     /// So **`Job::transact` commits once, but any other effect may be repeated.**
+    ///
+    /// If a node's process ends while it runs jobs of the queue, they may be the cause, so the queue
+    /// pauses as a [singleton](App::singleton) does. A job fails for good after three such crashes.
     ///
     /// ```no_run
     /// use hearth::{App, Job, Queue, Result, Table};
@@ -152,6 +155,7 @@ impl Worker {
         self,
         node: Arc<NodeState>,
         raft: Arc<RaftStore>,
+        version: &'static str,
         mut stopped: watch::Receiver<bool>,
     ) {
         let (queue, lock, worker) = (self.declaration.queue.name, self.lock(), Arc::new(self));
@@ -159,19 +163,21 @@ impl Worker {
             () = wait_for_level(&raft, queue) => {}
             _ = stopped.wait_for(|stopped| *stopped) => return,
         }
-        let shared = (Arc::clone(&worker), raft, stopped.clone());
-        let start = move |store: Store| {
+        let shared = (Arc::clone(&worker), Arc::clone(&raft), stopped.clone());
+        let start = move |start| {
             let (worker, raft, stopped) = shared.clone();
             async move {
                 let _dispatching = worker.dispatching.lock().await;
-                Dispatcher::new(&worker, &raft, store).run(stopped).await
+                Dispatcher::new(&worker, &raft, start).run(stopped).await
             }
             .boxed()
         };
         // The running jobs need the queue's lock to commit, so it is released last.
         let (release, released) = watch::channel(false);
         let drain = async {
-            drop(stopped.wait_for(|stopped| *stopped).await);
+            if stopped.wait_for(|stopped| *stopped).await.is_err() {
+                return;
+            }
             let time_max = worker.drain_timeout + worker.drain_timeout / 2;
             if timeout(time_max, worker.dispatching.lock()).await.is_err() {
                 tracing::warn!(queue, "some results were not recorded; those jobs will run again");
@@ -179,7 +185,7 @@ impl Worker {
             release.send_replace(true);
         };
         let singleton = Singleton { lock, start: Arc::new(start) };
-        tokio::join!(singleton.run(node, released), drain);
+        tokio::join!(singleton.run(node, raft, version, released), drain);
     }
 }
 

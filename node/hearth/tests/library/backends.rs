@@ -43,7 +43,7 @@ pub fn remote_as(cluster: &Cluster, node: usize, token: Option<&str>) -> Store {
 #[track_caller]
 pub fn assert_fails<T: std::fmt::Debug>(result: Result<T>, code: Code, text: &str) {
     let error = result.unwrap_err();
-    assert!(error.code() == code && error.detail().contains(text), "{error}");
+    assert!(error.code() == code && error.to_string().contains(text), "{error}");
     assert_eq!((error.outcome(), error.is_retryable()), (Outcome::NotApplied, false), "{error}");
 }
 

@@ -203,7 +203,7 @@ async fn compute_only_node_refuses_calls_of_the_store() {
     let client = Client::new(node.app_address());
     assert_eq!(client.get("a").await.unwrap().text(), "served");
     assert_eq!(client.get("b").await.unwrap().status, 503);
-    assert!(node.store().get(GREETING).await.unwrap_err().detail().contains("compute.only"));
+    assert!(node.store().get(GREETING).await.unwrap_err().to_string().contains("compute.only"));
     node.shutdown().await.unwrap();
 }
 

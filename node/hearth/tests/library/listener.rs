@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use hearth_testing::http::raw;
 use http_body_util::BodyExt;
-use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::sleep;
 
 use crate::handlers::{echo, tunnel};
@@ -116,4 +116,33 @@ async fn full_listener_blocks_neither_probes_nor_the_api() {
     assert!(first.echoes().await && !queued.is_finished());
     drop(second);
     assert_eq!(within_timeout(queued).await.unwrap().unwrap().status, 404);
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
+async fn a_full_listener_evicts_from_the_address_with_the_most_connections() {
+    // No timeout frees a connection within the test.
+    let flags = ["--app-connections-max=4", "--http-header-timeout=10m", "--app-idle-timeout=10m"];
+    let cluster = start(1, serving(router()), &flags).await;
+    let mut unfinished = Vec::new();
+    for host in [2, 3, 3, 3] {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind(([127, 0, 0, host], 0).into()).unwrap();
+        let mut stream = socket.connect(address(&cluster, 0)).await.unwrap();
+        stream.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n").await.unwrap();
+        unfinished.push(stream);
+    }
+    assert_eq!(within_timeout(client(&cluster, 0).get("/")).await.unwrap().status, 404);
+    unfinished[0].write_all(b"\r\n").await.unwrap();
+    assert_eq!(within_timeout(unfinished[0].read_u8()).await.unwrap(), b'H');
+}
+
+#[tokio::test]
+async fn unfinished_headers_cannot_exceed_the_buffer() {
+    let cluster = start(1, serving(router()), &["--http-header-timeout=10m"]).await;
+    let mut stream = TcpStream::connect(address(&cluster, 0)).await.unwrap();
+    let head = format!("GET / HTTP/1.1\r\nCookie: {}", "a".repeat(200_000));
+    // The node responds with 431, or resets the connection because of the unread rest.
+    drop(stream.write_all(head.as_bytes()).await);
+    drop(within_timeout(stream.read_to_end(&mut Vec::new())).await);
 }

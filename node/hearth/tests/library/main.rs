@@ -4,6 +4,7 @@
 
 mod application_name;
 mod backends;
+mod containment;
 mod differential;
 mod failover;
 mod handlers;

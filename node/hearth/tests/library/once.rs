@@ -117,7 +117,7 @@ async fn replays_only_the_same_request_of_the_same_user() {
         ("POST /invalid", &["b"], "", "invalid_key"),
         ("POST /lossy", &["b"], "", "0"),
         ("POST /lossy", &["b"], "", "0 again"),
-        ("POST /text/ann/16383", &["c"], "", "result_too_large"),
+        ("POST /text/ann/16383", &["c"], "", "internal"),
         ("POST /add/ann", &["c"], "true", "422"),
         ("POST /text/ann/1", &["c"], "12345", "413"),
         ("POST /add/ann", &["c", "c"], "1", "invalid_header"),

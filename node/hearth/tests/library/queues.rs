@@ -258,6 +258,7 @@ async fn a_job_commits_once_although_its_nodes_pause_and_crash() {
     enqueue(&cluster.store(0), 2..3).await;
     let node = worker_node(&cluster).await;
     cluster.kill(node);
+    cluster.restart(node).await.unwrap();
     let (last, store) = (attempts.expect(2, 1).await, cluster.store((node + 1) % 3));
     commit(last.job, 2).await.unwrap();
     assert!(errors(&store, 1).await[0].contains("crashed"));

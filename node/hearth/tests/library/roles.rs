@@ -134,17 +134,20 @@ async fn cluster_without_credentials_gives_roles_only_to_local_clients() {
         assert_eq!(response.status(), status, "{line} {headers:?}");
     }
 
-    let directory = tempfile::tempdir().unwrap();
-    let flags = format!(
-        "--data-dir={} --http-listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 --app-listen=0.0.0.0:0 \
-         --app-insecure --no-auth",
-        directory.path().display()
-    );
-    let node = serving(router())().start(config(flags.split(' '))).await.unwrap();
-    node.ready().await.unwrap();
-    let visitor = Client::new(([127, 0, 0, 1], node.app_address().port()).into());
-    assert_eq!(visitor.get("name").await.unwrap().status, 401);
-    node.shutdown().await.unwrap();
+    // The first is a node with the defaults, behind a proxy that does not reveal itself.
+    for flags in [
+        "--app-listen=127.0.0.1:0",
+        "--app-listen=0.0.0.0:0 --app-insecure --no-auth --app-open-roles",
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let flags = format!("--http-listen=127.0.0.1:0 --peer-listen=127.0.0.1:0 {flags}");
+        let config = config(flags.split(' ')).data_dir(&directory);
+        let node = serving(router())().start(config).await.unwrap();
+        node.ready().await.unwrap();
+        let visitor = Client::new(([127, 0, 0, 1], node.app_address().port()).into());
+        assert_eq!(visitor.get("name").await.unwrap().status, 401, "{flags}");
+        node.shutdown().await.unwrap();
+    }
 }
 
 #[tokio::test]

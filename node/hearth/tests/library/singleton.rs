@@ -81,8 +81,14 @@ async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
             cluster.stop(node).await.unwrap()
         }
         within_timeout(instance.1.closed()).await;
+        // After a crash, the job waits for the node that it may have crashed.
+        if is_crash {
+            cluster.restart(node).await.unwrap();
+        }
         instance = within_timeout(instances.recv()).await.unwrap();
-        cluster.restart(node).await.unwrap();
+        if !is_crash {
+            cluster.restart(node).await.unwrap();
+        }
     }
     let node = holder(&cluster).await;
     let others = [(node + 1) % 3, (node + 2) % 3];

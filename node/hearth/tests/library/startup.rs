@@ -78,7 +78,7 @@ async fn bind_error_has_the_io_error() {
 }
 
 #[tokio::test]
-async fn failed_setup_stops_the_node_with_its_error() {
+async fn failed_setup_is_reported_with_its_error() {
     let app = || empty_app().setup(async |_, (), _| Err(io::Error::other("no luck").into()));
     let error = Cluster::start(1, app).await.unwrap_err();
     assert_eq!(error.to_string(), "the setup failed: no luck");

@@ -63,6 +63,15 @@ async fn whole_second_cluster_stops_until_one_node_is_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_cluster_does_not_yield_to_another_application() {
+    let mut cluster = start_second_cluster(|_| ()).await;
+    // This makes hearthd give another name.
+    cluster.add_flag(SURVIVOR, "--store-only");
+    cluster.add_flag(SURVIVOR, "--accept-application=blog");
+    assert_survivor_only_raises_alert(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retired_disk_does_not_stop_an_established_cluster() {
     let mut cluster = start_second_cluster(|_| ()).await;
     cluster.kill_all().unwrap();

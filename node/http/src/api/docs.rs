@@ -6,7 +6,7 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::health::pending_setup;
+use hearth_node::request::health::setup_check;
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
 use hearth_node::server::parameters::reject_query;
@@ -40,7 +40,7 @@ pub(crate) async fn document(
             let json = openapi::document(application, node.access.is_configured);
             let json = json.map_err(|error| Problem::serialization_failed(&error))?;
             // The setup may still add to it.
-            if pending_setup(&node).is_some() {
+            if setup_check(&node).is_some() {
                 &json.into()
             } else {
                 node.openapi.get_or_init(|| json.into())

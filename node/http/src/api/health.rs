@@ -7,7 +7,7 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth_api::headers::{HEARTH_BUILD, HEARTH_USERS};
 use hearth_node::request::health::{
-    CHECK_NAMES, Check, format_check, leader_contact_error, pending_setup, ready_checks,
+    CHECK_NAMES, Check, application_check, format_check, leader_contact_error, ready_checks,
 };
 use hearth_node::request::node_state::NodeState;
 use hearth_node::request::problem::Problem;
@@ -32,7 +32,9 @@ struct ReportQuery {
 struct ExcludeQuery {
     /// A check to skip. May be repeated. Load balancers should exclude `disk`, because reads and
     /// deletes still work when the disk is full.
-    #[param(pattern = "^(running|store|member|leader|caught_up|fsync|state|disk|setup)$")]
+    #[param(
+        pattern = "^(running|store|member|leader|caught_up|fsync|state|disk|setup|application)$"
+    )]
     exclude: Option<String>,
 }
 
@@ -110,7 +112,7 @@ pub async fn ready(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Respo
         )));
     }
     let mut checks = ready_checks(&node).await;
-    checks.extend(pending_setup(&node));
+    checks.extend(application_check(&node));
     checks.retain(|(name, _)| !excluded.contains(name));
     Ok(health_response(is_verbose, &checks))
 }

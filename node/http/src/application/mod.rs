@@ -9,6 +9,7 @@ mod role;
 mod tunnel;
 
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRequestParts, MatchedPath, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderValue, Method, StatusCode, Uri};
+use axum::http::{Extensions, HeaderValue, Method, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
@@ -33,6 +34,7 @@ use hearth_node::request::problem::Problem;
 use hearth_node::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
 use hearth_node::server::connection::Connection;
 use hearth_node::server::request_id::request_id;
+use hearth_store::backend::UnloggedError;
 use hearth_store::{Code, Error};
 pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
@@ -124,6 +126,10 @@ impl Exchange {
     ) -> Response {
         let (node, started) = (&self.connection.server.node, Instant::now());
         let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
+        let handler = poll_fn(|context| {
+            node.application_health.progress.record();
+            handler.poll_unpin(context)
+        });
         let handler = Arc::clone(&self.store).scope(AssertUnwindSafe(handler).catch_unwind());
         let handled = match &span {
             None => with_request_id(self.id.clone(), handler).await,
@@ -137,12 +143,10 @@ impl Exchange {
 
         let route = self.route.lock().take();
         let route = label(route.as_ref());
-        let problem = response.extensions_mut().remove().map(|error: Error| {
-            if error.code().status() == StatusCode::INTERNAL_SERVER_ERROR {
-                tracing::error!(request_id = self.request_id(), route, %error, "a handler failed");
-            }
-            Problem::from(error)
-        });
+        if let Some(error) = response.extensions_mut().remove::<UnloggedError>() {
+            error.log(self.request_id(), route);
+        }
+        let problem = response.extensions_mut().remove().map(Problem::for_visitor);
         let limit = problem.as_ref().and_then(Problem::limit);
         if let Some(problem) = problem {
             self.render(problem, &mut response);

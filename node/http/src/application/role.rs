@@ -26,12 +26,16 @@ use crate::revocable;
 /// `router.route_layer(Role::Write)`. Put a `CorsLayer` outside it, because a preflight request has
 /// no credentials.
 ///
-/// Behind it, a handler can extract its [`Principal`], and its `Store` acts as the client, within
-/// the client's key prefixes. Denials are audited. A revocation ends the handler, its streams and its
-/// WebSocket.
+/// Behind it, a handler can extract its [`Principal`], and the `Store` that it extracts acts as the
+/// client, within the client's key prefixes. Denials are audited. A revocation ends the handler, its
+/// streams and its WebSocket.
 ///
-/// While a cluster has no tokens, client certificates or users, as under `dev`, every direct client
-/// of a loopback `app.listen` has every role. Those behind a proxy or on another address have none.
+/// **Any other `Store` has the rights of the application**, such as one that the setup has put into
+/// `State`. It ignores the client's key prefixes, and can write on a route with `Role::Read`.
+///
+/// While a cluster has no tokens, client certificates or users, nobody has a role. The exception is a
+/// node with `app.open_roles`, as under `dev` and in a `testing::Cluster`, where every direct client
+/// of a loopback `app.listen` has every role.
 ///
 /// # Responses
 /// 401 without valid credentials, 403 without the role, and 503 while the node does not know the
@@ -126,14 +130,14 @@ impl Role {
             Ok(response.map(|response| response.map(wrap)))
         };
         let mut response =
-            handled.await.unwrap_or_else(|it| Ok(Error::from(it).into_response()))?;
+            handled.await.unwrap_or_else(|it| Ok(it.into_public_error().into_response()))?;
         let is_audited = response.status().is_client_error()
             && response.extensions_mut().insert(Audited).is_some();
         let status = response.status();
         let error = response.extensions().get::<Error>().filter(|_| !is_audited);
         // The application's own 401 or 403 is no denial by the policy.
         if error.is_some() || self == Self::Admin {
-            let (code, reason) = (error.map(Error::code), error.map_or("", Error::detail));
+            let (code, reason) = (error.map(Error::code), error.map_or("", Error::full_detail));
             record
                 .audit_outcome(node, Completion { status, code, reason, ..Completion::default() });
         }
@@ -154,7 +158,13 @@ impl Role {
         };
         let authorization = connection.admit(record, secret, action).await?;
         if authorization.principal_name().is_none() {
-            // `no_auth` opens Hearth's own address, which is private. This one is not.
+            // A loopback address proves nothing, because a proxy need not reveal itself.
+            if !server.has_open_roles {
+                let detail = "this route requires a role, but the cluster has no credentials. Set \
+                    security.tokens with `hearth security init` or, on a development machine, \
+                    app.open_roles";
+                return Err(Problem::new(Code::Unauthenticated, detail));
+            }
             let is_proxied =
                 headers.contains_key("x-forwarded-for") || headers.contains_key(FORWARDED);
             if server.is_for_application() && (is_proxied || !server.is_loopback) {

@@ -4,20 +4,51 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::request::application_health::ApplicationState;
 use crate::request::node_state::NodeState;
 
-/// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`pending_setup`].
-pub const CHECK_NAMES: [&str; 9] =
-    ["running", "store", "member", "leader", "caught_up", "fsync", "state", "disk", "setup"];
+/// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`application_check`].
+pub const CHECK_NAMES: [&str; 10] = [
+    "running",
+    "store",
+    "member",
+    "leader",
+    "caught_up",
+    "fsync",
+    "state",
+    "disk",
+    "setup",
+    "application",
+];
 
-/// Returns a failing check until the application's setup has finished. It is not one of the
-/// [`ready_checks`], because the node is a healthy member meanwhile.
-pub fn pending_setup(node: &NodeState) -> Option<Check> {
-    node.is_setting_up.load(Ordering::Relaxed).then(|| {
-        let index =
-            node.store.get().and_then(|it| node.indexes.unready_reason(&it.unchecked_view()));
-        ("setup", Err(index.unwrap_or_else(|| "the application's setup has not finished".into())))
-    })
+/// Returns a failing check if this node should get no requests for the application. It is not one of
+/// the [`ready_checks`], because the node is a healthy member meanwhile.
+pub fn application_check(node: &NodeState) -> Option<Check> {
+    let health = &node.application_health;
+    let is_replaced = health.state() == ApplicationState::Blocked
+        && health.has_substitute.load(Ordering::Relaxed);
+    let reason = "the application's threads are blocked. See this node's log";
+    setup_check(node).or_else(|| is_replaced.then(|| ("application", Err(reason.to_owned()))))
+}
+
+/// Returns a failing check until the application's setup has succeeded. The probes are public, so it
+/// omits the setup's error, which may name a row.
+pub fn setup_check(node: &NodeState) -> Option<Check> {
+    let reason = match node.application_health.state() {
+        ApplicationState::SetupFailed => {
+            "the application's setup failed. See this node's log, correct the cause, and restart the \
+             node"
+                .to_owned()
+        }
+        ApplicationState::StoreOnly => "store_only is set, so the application is off".to_owned(),
+        _ if !node.is_setting_up.load(Ordering::Relaxed) => return None,
+        _ => {
+            let store = node.store.get();
+            let index = store.and_then(|it| node.indexes.unready_reason(&it.unchecked_view()));
+            index.unwrap_or_else(|| "the application's setup has not finished".to_owned())
+        }
+    };
+    Some(("setup", Err(reason)))
 }
 
 /// Waits until the [`ready_checks`] pass, except those in `excluded`. Returns false if the node
@@ -66,7 +97,7 @@ pub async fn unready_reason(node: &NodeState, excluded: &[&str]) -> Option<Strin
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.
 pub async fn readiness_report(node: &NodeState) -> String {
-    ready_checks(node).await.iter().chain(&pending_setup(node)).map(format_check).collect()
+    ready_checks(node).await.iter().chain(&application_check(node)).map(format_check).collect()
 }
 
 /// Returns the reason why an open store cannot reach a leader, or `None` if it can.

@@ -21,7 +21,10 @@ const SEARCH_STEPS_MAX: usize = 64;
 pub struct Jobs {
     /// Limits the warnings about jobs that cannot start, by lock.
     pub log_throttle: LogThrottle,
+    /// Held by a job that is suspected of crashing nodes, while it starts.
+    pub trial: tokio::sync::Mutex<()>,
     locks: OnceLock<Vec<String>>,
+    set_aside: IntGaugeVec,
     failures: IntCounterVec,
     active: IntGaugeVec,
     waiting: IntGaugeVec,
@@ -35,7 +38,15 @@ impl Jobs {
         let by_queue = |name, help| gauge_vec(registry, name, help, "queue");
         Ok(Self {
             log_throttle: LogThrottle::default(),
+            trial: tokio::sync::Mutex::default(),
             locks: OnceLock::new(),
+            set_aside: gauge_vec(
+                registry,
+                "hearth_job_set_aside",
+                "1 if the singleton or the queue's worker does not run, because it has repeatedly \
+                 crashed or blocked a node.",
+                "lock",
+            )?,
             failures: counter_vec(
                 registry,
                 "hearth_job_failures_total",
@@ -75,6 +86,14 @@ impl Jobs {
     /// Counts an error or a panic of the job with this lock.
     pub fn count_failure(&self, lock: &str) {
         self.failures.with_label_values(&[lock]).inc();
+    }
+
+    /// Records whether the job with this lock is set aside, and returns the previous answer.
+    pub fn record_set_aside(&self, lock: &str, is_set_aside: bool) -> bool {
+        let gauge = self.set_aside.with_label_values(&[lock]);
+        let was_set_aside = gauge.get() == 1;
+        gauge.set(is_set_aside.into());
+        was_set_aside
     }
 
     pub(crate) fn declared_locks(&self) -> impl Iterator<Item = &str> {

@@ -14,6 +14,7 @@
 pub mod access;
 mod activity;
 pub mod admission;
+pub mod application_health;
 pub mod backups;
 pub mod body;
 pub mod budget;

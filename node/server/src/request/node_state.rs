@@ -19,6 +19,7 @@ use crate::request::access::AccessControl;
 use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
+use crate::request::application_health::ApplicationHealth;
 use crate::request::backups::BackupTracker;
 use crate::request::buffers::Buffers;
 use crate::request::cluster_state::ClusterState;
@@ -106,6 +107,7 @@ pub struct NodeState {
     pub(crate) runtime: Handle,
     /// Whether the application's setup, or the build of its indexes, has yet to finish.
     pub is_setting_up: AtomicBool,
+    pub application_health: ApplicationHealth,
     pub indexes: DeclaredIndexes,
     /// The application's part of the OpenAPI document, set at startup if it has one.
     pub application_openapi: OnceLock<&'static str>,
@@ -169,6 +171,7 @@ impl NodeState {
             application_runtime: hosting.runtime,
             runtime: Handle::current(),
             is_setting_up: AtomicBool::new(false),
+            application_health: ApplicationHealth::register(&registry)?,
             indexes: DeclaredIndexes::default(),
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),

@@ -45,6 +45,8 @@ pub struct Problem {
     pub risk: Option<Risk>,
     /// The index that refused the write, or that is unavailable.
     pub index: Option<Box<str>>,
+    /// Whether it stands for an error of a `Store` that only the application can correct.
+    is_misuse: bool,
 }
 
 impl Problem {
@@ -69,6 +71,7 @@ impl Problem {
             revisions: None,
             risk: None,
             index: None,
+            is_misuse: false,
         }
     }
 
@@ -327,17 +330,34 @@ impl From<ChangeError> for Problem {
     }
 }
 
-impl From<Problem> for hearth_store::Error {
-    fn from(problem: Problem) -> Self {
-        let mut error = Self::new(problem.code, problem.detail)
-            .with_outcome(problem.outcome, problem.retryable);
-        if let Some(delay) = problem.retry_after {
+impl Problem {
+    /// Returns as much of `error` as a visitor may see.
+    pub fn for_visitor(error: hearth_store::Error) -> Self {
+        let code = error.response_code();
+        let detail = error.detail().to_owned().into();
+        Self { code, detail, ..Self::from(error) }
+    }
+
+    /// Converts a problem with a visitor's own request, whose detail the visitor may see.
+    pub fn into_public_error(self) -> hearth_store::Error {
+        let mut error = hearth_store::Error::new(self.code, self.detail)
+            .with_outcome(self.outcome, self.retryable);
+        if let Some(delay) = self.retry_after {
             error = error.with_retry_after(delay);
         }
-        if let Some(limit) = problem.limit {
+        if let Some(limit) = self.limit {
             error = error.with_limit(limit.key());
         }
-        problem.index.into_iter().fold(error, Self::with_index)
+        self.index.into_iter().fold(error, hearth_store::Error::with_index)
+    }
+}
+
+impl From<Problem> for hearth_store::Error {
+    fn from(problem: Problem) -> Self {
+        match problem.is_misuse {
+            true => problem.into_public_error().misuse(),
+            false => problem.into_public_error().of_backend(),
+        }
     }
 }
 
@@ -349,7 +369,8 @@ impl From<hearth_store::Error> for Problem {
             retry_after: error.retry_after(),
             limit: Limit::ALL.iter().copied().find(|limit| Some(limit.key()) == error.limit()),
             index: error.index().map(Into::into),
-            ..Self::new(error.code(), error.detail().to_owned())
+            is_misuse: error.response_code() != error.code(),
+            ..Self::new(error.code(), error.full_detail().to_owned())
         }
     }
 }

@@ -1,4 +1,5 @@
-//! A connection to `app.listen`. hyper-util serves it with the settings of `axum::serve`.
+//! A connection to `app.listen`. hyper-util serves it with the settings of `axum::serve`, but with
+//! the smaller buffers of Hearth's own listener, because anyone can fill them with unfinished headers.
 //!
 //! There are two timeouts, and neither limits the application. The headers of an HTTP/1 request must
 //! arrive within the header timeout. And a connection that waits only for its client must move some
@@ -26,9 +27,10 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::server::connection::Connection;
+use crate::server::listener::BUFFER_BYTES;
 use crate::server::stream::preface::HTTP2_PREFACE;
 
 /// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
@@ -38,7 +40,7 @@ const TICKS_PER_TIMEOUT: u32 = 4;
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(30);
 
 /// The state of a connection from which its timeouts follow.
-struct Activity {
+pub(super) struct Activity {
     connection: Arc<Connection>,
     /// Number of handlers and bodies that exist.
     parts: AtomicU32,
@@ -52,6 +54,23 @@ struct Activity {
     is_http2: AtomicBool,
     /// The permit for one HTTP/2 request, so that no other client can block this connection.
     first_stream: Arc<Semaphore>,
+    is_evicted: AtomicBool,
+    eviction: Notify,
+}
+
+impl Activity {
+    /// Tells the connection to close if it has no request, and returns whether it did.
+    pub(super) fn evict_if_idle(&self) -> bool {
+        let is_evicted = self.is_idle() && !self.is_evicted.swap(true, Relaxed);
+        if is_evicted {
+            self.eviction.notify_one();
+        }
+        is_evicted
+    }
+
+    fn is_idle(&self) -> bool {
+        self.parts.load(Relaxed) == 0 && self.awaited.load(Relaxed) == 0
+    }
 }
 
 /// Serves a connection until it ends, is upgraded or times out, or until `stop` becomes true and its
@@ -61,7 +80,8 @@ pub(super) async fn serve(
     connection: Arc<Connection>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
-    let limits = connection.server.limits;
+    let server = Arc::clone(&connection.server);
+    let limits = server.limits;
     let tick = limits.header_timeout.min(limits.idle_timeout) / TICKS_PER_TIMEOUT;
     let activity = Arc::new(Activity {
         connection,
@@ -71,10 +91,14 @@ pub(super) async fn serve(
         header_ticks: 0.into(),
         is_http2: false.into(),
         first_stream: Arc::new(Semaphore::new(1)),
+        is_evicted: false.into(),
+        eviction: Notify::new(),
     });
+    let _registration = server.open_connections.insert(activity.connection.client, &activity);
     let stream = TrackedStream { stream, activity: Arc::clone(&activity), has_read: false };
     let service = service_fn(|request| handle(Part::new(&activity), request));
     let mut builder = Builder::new(TokioExecutor::new());
+    builder.http1().max_buf_size(BUFFER_BYTES);
     // For WebSockets (RFC 8441).
     builder.http2().enable_connect_protocol();
     let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
@@ -83,6 +107,7 @@ pub(super) async fn serve(
         let event = async {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop), if !is_closing => true,
+                () = activity.eviction.notified(), if !is_closing => true,
                 () = tokio::time::sleep(tick) => false,
             }
         };
@@ -93,6 +118,10 @@ pub(super) async fn serve(
             Either::Right((is_stopping, _)) => is_stopping == Some(true),
         };
         drop(event);
+        // A graceful shutdown would wait for the rest of the headers.
+        if activity.is_evicted.load(Relaxed) && activity.header_ticks.load(Relaxed) > 0 {
+            return Err("app.connections_max was reached, and the headers were incomplete".into());
+        }
         let ticks =
             activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
         if ticks.is_ok_and(|ticks| tick * ticks > limits.header_timeout) {

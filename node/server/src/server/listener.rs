@@ -28,11 +28,13 @@ use crate::server::{Server, application, http1, http2};
 
 /// Delay before accepting again after an error such as too many open files.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+/// Time between attempts to evict a connection of a full `app.listen`.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of headers that hyper parses without allocating.
 const HYPER_INLINE_HEADERS_MAX: usize = 100;
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
 /// support many connections.
-const BUFFER_BYTES: usize = 64 * 1024;
+pub(super) const BUFFER_BYTES: usize = 64 * 1024;
 /// Idle time before the first TCP keepalive probe, and between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -90,8 +92,21 @@ async fn serve(
                     "client connection limit reached; new connections are queued"
                 );
             }
-            let permit = Arc::clone(&permits).acquire_owned().await;
-            (queue.accept().await, permit)
+            let mut permit = pin!(Arc::clone(&permits).acquire_owned());
+            if !server.is_for_application() {
+                let permit = permit.await;
+                return (queue.accept().await, permit);
+            }
+            // Nothing is evicted unless a client is waiting.
+            let accepted = queue.accept().await;
+            loop {
+                if permits.available_permits() == 0 {
+                    server.open_connections.evict_one();
+                }
+                if let Ok(permit) = tokio::time::timeout(EVICTION_INTERVAL, &mut permit).await {
+                    return (accepted, permit);
+                }
+            }
         };
         let (accepted, permit) = tokio::select! {
             accepted = accepted => accepted,

@@ -13,6 +13,7 @@ mod authority_repair;
 pub mod bind;
 pub mod body;
 pub mod connection;
+mod eviction;
 mod flow_control;
 pub mod guarded_body;
 mod hosts;
@@ -49,6 +50,7 @@ use crate::request::problem::{Code, Problem};
 use crate::request::record::ACCESS_LOG_TARGET;
 use crate::request::rejections::Limit;
 use crate::security::https::HttpsAcceptor;
+use crate::server::eviction::OpenConnections;
 use crate::server::hosts::AllowedHosts;
 use crate::server::proxies::TrustedProxies;
 use crate::server::request_id::new_request_id;
@@ -71,6 +73,10 @@ pub struct Server {
     grown_windows: Semaphore,
     connections: IntGauge,
     pub is_loopback: bool,
+    /// See [`TrustConfig::has_open_roles`].
+    pub has_open_roles: bool,
+    /// Empty except on `app.listen`.
+    open_connections: OpenConnections,
     /// On `app.listen`, the permits for HTTP/2 requests beyond the first of each connection.
     extra_streams: Option<Arc<Semaphore>>,
 }
@@ -124,6 +130,8 @@ impl Server {
             peer_warning: Once::new(),
             grown_windows: Semaphore::new(flow_control::GROWN_WINDOWS_MAX),
             is_loopback,
+            has_open_roles: trust.has_open_roles,
+            open_connections: OpenConnections::default(),
             extra_streams: None,
         }
     }

@@ -94,7 +94,7 @@ impl Declaration {
              both for the field and in the type of the index",
             self.definition, field.path
         );
-        Err(Error::new(Code::InvalidBody, detail).with_index(self.definition.name()))
+        Err(Error::new(Code::InvalidBody, detail).misuse().with_index(self.definition.name()))
     }
 
     /// Returns a field whose value the index cannot see in a stored row, although the type requires

@@ -37,6 +37,7 @@ impl Store {
                 // This machine's clock may be far ahead of the cluster's.
                 due_ms = row.failed_at_ms.unwrap_or(due_ms);
                 (row.attempts, row.error, row.failed_at_ms) = (0, None, None);
+                row.crashes = None;
                 json = row.encode()?;
             }
             tx.put_job(keys.waiting(due_ms, id), json);

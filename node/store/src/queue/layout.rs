@@ -9,7 +9,7 @@
 //! | `failed/ID` | has no attempts left |
 //!
 //! Counts and the oldest due time therefore need no values. A value is a JSON object with `payload`
-//! and, later, `attempts`, `error` and `failed_at_ms`. Other members are kept.
+//! and, later, `attempts`, `crashes`, `error` and `failed_at_ms`. Other members are kept.
 
 use std::collections::BTreeMap;
 
@@ -108,6 +108,9 @@ type Members = BTreeMap<String, Box<RawValue>>;
 pub struct JobRow {
     /// The number of attempts that have started.
     pub attempts: u32,
+    /// The number of attempts during which their node crashed or was blocked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub crashes: Option<u32>,
     /// The reason for which the latest unsuccessful attempt ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -129,6 +132,7 @@ impl JobRow {
         let mut members: Members = serde_json::from_slice(json).map_err(not_a_job)?;
         Ok(Self {
             attempts: take(&mut members, "attempts")?.unwrap_or(0),
+            crashes: take(&mut members, "crashes")?,
             error: take(&mut members, "error")?,
             failed_at_ms: take(&mut members, "failed_at_ms")?,
             payload: members.remove("payload").ok_or_else(|| not_a_job("it has no payload"))?,

@@ -31,7 +31,7 @@ impl IndexOverlay {
     fn position(&self, range: &KeyRange, key: &str, json: &[u8]) -> Result<Option<String>> {
         let term = self.index.term(json).map_err(|reason| {
             let detail = format!("the value of {key:?} does not fit {}: {reason}", self.index);
-            Error::new(Code::InvalidBody, detail).with_index(self.index.name())
+            Error::new(Code::InvalidBody, detail).private().with_index(self.index.name())
         })?;
         Ok(term.map(|term| term + key).filter(|position| range.contains(position)))
     }

@@ -51,7 +51,7 @@ impl OnceRequest {
                  Nothing was changed. Return an ID, and read the rest afterwards",
                 json.len()
             );
-            return Err(Error::new(Code::ResultTooLarge, detail));
+            return Err(Error::new(Code::ResultTooLarge, detail).misuse());
         }
         Ok([&self.fingerprint[..], &json].concat().into())
     }

@@ -199,7 +199,7 @@ fn too_slow() -> Error {
         "the transaction's closure exceeded the limit of {RUN_TIME_MAX:?}. Nothing was changed. \
          Move slow work out of it"
     );
-    Error::new(Code::Overloaded, detail)
+    Error::new(Code::Overloaded, detail).misuse()
 }
 
 fn contended(reads: &str, Progress { conflicts, run_time, .. }: &Progress) -> Error {
@@ -208,5 +208,5 @@ fn contended(reads: &str, Progress { conflicts, run_time, .. }: &Progress) -> Er
          Nothing was changed in {conflicts} attempts, of which the last ran for {run_time:.0?}. \
          Retry later, or make the transaction shorter"
     );
-    Error::new(Code::Overloaded, detail)
+    Error::new(Code::Overloaded, detail).private()
 }

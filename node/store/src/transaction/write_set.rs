@@ -178,7 +178,7 @@ fn add(key: &str, value: Option<&Bytes>, by: i64) -> Result<Bytes> {
     let number = value.map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
     let number = number.ok_or_else(|| {
         let detail = format!("add: the value of {key:?} is not a decimal 64-bit integer");
-        Error::new(Code::NotAnInteger, detail)
+        Error::new(Code::NotAnInteger, detail).misuse()
     })?;
     Ok(checked_sum(key, number, by)?.to_string().into())
 }
@@ -186,7 +186,7 @@ fn add(key: &str, value: Option<&Bytes>, by: i64) -> Result<Bytes> {
 fn checked_sum(key: &str, number: i64, by: i64) -> Result<i64> {
     number.checked_add(by).ok_or_else(|| {
         let detail = format!("add: the sum for {key:?} overflows a 64-bit integer");
-        Error::new(Code::IntegerOverflow, detail)
+        Error::new(Code::IntegerOverflow, detail).private()
     })
 }
 
@@ -197,5 +197,5 @@ pub(super) fn check_limit<N: Ord + Display>(unit: &str, count: N, max: N) -> Res
     let detail = format!(
         "the transaction reached {count} {unit}; the limit is {max}. Divide it into smaller ones"
     );
-    Err(Error::new(Code::BodyTooLarge, detail))
+    Err(Error::new(Code::BodyTooLarge, detail).misuse())
 }

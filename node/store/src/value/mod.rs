@@ -34,7 +34,7 @@ where
             type's serde attributes",
             type_name::<T>()
         );
-        Error::new(Code::InvalidBody, detail).with_cause(cause)
+        Error::new(Code::InvalidBody, detail).misuse().with_cause(cause)
     };
     let written = canonical::encode(value).map_err(refuse)?;
     let json = within_limit("value", written.json)?;
@@ -69,7 +69,7 @@ fn check_flattened_fields(type_name: &str, given: &str, known: &str) -> Result<(
                  flatten, a field must not have both skip_deserializing and skip_serializing_if. \
                  Remove one of them"
             );
-            return Err(Error::new(Code::InvalidBody, detail));
+            return Err(Error::new(Code::InvalidBody, detail).misuse());
         }
     }
     Ok(())

@@ -202,7 +202,7 @@ impl<'a> StoredRow<'a> {
                  decodes more than the limit of {DECODED_BYTES_MAX} bytes. Use Transaction::replace",
                 self.type_name
             );
-            return Err(Error::new(Code::BodyTooLarge, detail));
+            return Err(Error::new(Code::BodyTooLarge, detail).misuse());
         }
         let decode = |json: &str| (self.round_trip)(json.as_bytes());
         let (Some(expected), Some(actual)) = (decode(original), decode(json)) else {

@@ -95,7 +95,7 @@ async fn random_write(store: &Store, rng: &mut StdRng) -> Result<()> {
     };
     match result {
         Err(error) if error.is_duplicate(BY_EMAIL) => Ok(()),
-        Err(error) if error.detail().contains(r#"needs the field "isSettled""#) => {
+        Err(error) if error.to_string().contains(r#"needs the field "isSettled""#) => {
             assert!(payment.risk.is_some() && !payment.is_settled, "{payment:?}");
             Ok(())
         }

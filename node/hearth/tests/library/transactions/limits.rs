@@ -104,5 +104,5 @@ async fn deleted_keys_and_read_bytes() -> Result<()> {
 async fn run_time() {
     let cluster = start(1, empty_app, &[]).await;
     let error = refused::<()>(&cluster.store(0), async |_| pending().await).await.unwrap_err();
-    assert!(error.code() == Code::Overloaded && error.detail().contains("5s"), "{error}");
+    assert!(error.code() == Code::Overloaded && error.to_string().contains("5s"), "{error}");
 }

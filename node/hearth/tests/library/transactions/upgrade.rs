@@ -29,7 +29,7 @@ async fn use_single_keys(store: &Store) -> Result<()> {
     let increments = (0..8).map(|_| {
         store.transact(async |tx| -> Result<_> {
             let next = tx.get(ROWS.key(0)).await?.unwrap() + 1;
-            (0..3_u64).for_each(|row| _ = tx.put(ROWS.key(row), &next));
+            (0..3_u64).for_each(|row| tx.put(ROWS.key(row), &next).keep_ttl());
             Ok(())
         })
     });
@@ -77,7 +77,7 @@ async fn only_ranges_and_workers_need_the_upgrade() {
     node.ready().await.unwrap();
     // The client needs a condition for each of these keys.
     let too_large = stores[1].transact(async |tx| {
-        (0..1000_u64).for_each(|row| _ = tx.put(ROWS.key(row), &0).keep_ttl());
+        (0..1000_u64).for_each(|row| tx.put(ROWS.key(row), &0).keep_ttl());
         tx.get(COUNTER).await
     });
     assert_fails(too_large.await, Code::InvalidBody, "hearth cluster upgrade --commit");

@@ -5,11 +5,14 @@
 //! holder. Dropping the job before the session can expire is only a courtesy, because a paused
 //! process cannot do it. The state machine keeps clients away from the session and the lock.
 
+mod containment;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::BoxFuture;
+use hearth_node::request::application_health::ApplicationState;
 use hearth_node::request::caller::Caller;
 use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::node_state::NodeState;
@@ -19,6 +22,9 @@ use hearth_raft::{
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use crate::singleton::containment::Containment;
+pub(crate) use crate::singleton::containment::PollTracker;
 
 const SESSION_TTL_MS: u64 = 5000;
 /// Time after the start of a renewal for which the job may run. The rest of the TTL is a margin.
@@ -31,8 +37,17 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 const OTHER_APPLICATION: &str = "the cluster has the name of another application";
 
-type Start =
-    dyn Fn(hearth_store::Store) -> BoxFuture<'static, hearth_store::Result<()>> + Send + Sync;
+type Start = dyn Fn(JobStart) -> BoxFuture<'static, hearth_store::Result<()>> + Send + Sync;
+
+/// What a job is given when it starts.
+pub(crate) struct JobStart {
+    /// Fenced by the job's lock.
+    pub(crate) store: hearth_store::Store,
+    /// Whether the node of the previous instance has crashed, or was blocked by it.
+    pub(crate) is_after_crash: bool,
+    /// For the tasks that the job spawns.
+    pub(crate) tracker: PollTracker,
+}
 
 /// The error or the panic that ended a job.
 struct JobFailure(String);
@@ -44,19 +59,36 @@ pub(crate) struct Singleton {
 }
 
 impl Singleton {
-    /// Competes for the job and runs it, until `stopped` becomes true.
-    pub(crate) async fn run(self, node: Arc<NodeState>, mut stopped: watch::Receiver<bool>) {
+    /// Competes for the job and runs it, until `stopped` becomes true. `version` is the application's.
+    pub(crate) async fn run(
+        self,
+        node: Arc<NodeState>,
+        raft: Arc<RaftStore>,
+        version: &'static str,
+        mut stopped: watch::Receiver<bool>,
+    ) {
         let (caller, job) = (Caller::new(Arc::clone(&node), node.application.clone()), &self.lock);
         let mut delay = RETRY_DELAY_MIN;
         while !*stopped.borrow() {
             let (mut session, started) = (None, Instant::now());
+            let mut containment = Containment::new(&node, &raft, job, version);
             let ended = tokio::select! {
-                ended = self.run_in_session(&caller, &mut session) => Some(ended),
-                _ = stopped.wait_for(|stopped| *stopped) => None,
+                biased;
+                // A node that is killed in a test drops the sender, and must hand over nothing.
+                Ok(_) = stopped.wait_for(|stopped| *stopped) => None,
+                () = node.application_health.wait_for(ApplicationState::Blocked) => {
+                    Some(Err(anyhow!("the application is blocked")))
+                }
+                ended = self.run_in_session(&caller, &raft, &mut containment, &mut session) => {
+                    Some(ended)
+                }
             };
             if let Some(session) = session {
+                // If this fails, the successor asks this node what has happened.
+                drop(timeout(CLOSE_TIMEOUT, containment.end()).await);
                 drop(timeout(CLOSE_TIMEOUT, write(&caller, Op::end_session(session))).await);
             }
+            drop(containment);
             let pause = match ended {
                 None => return,
                 Some(Ok(JobFailure(error))) => {
@@ -72,7 +104,7 @@ impl Singleton {
                     tracing::warn!(job, "this node stopped running or awaiting the job: {error:#}");
                     RETRY_DELAY_MIN
                 }
-                // The lack of a leader, a rename and a refused session are logged elsewhere.
+                // Whatever keeps the node from opening a session is logged elsewhere.
                 Some(Err(_)) => RENEWAL_INTERVAL,
             };
             drop(timeout(pause, stopped.wait_for(|stopped| *stopped)).await);
@@ -83,12 +115,16 @@ impl Singleton {
     async fn run_in_session(
         &self,
         caller: &Caller,
+        store: &RaftStore,
+        containment: &mut Containment<'_>,
         session: &mut Option<u64>,
     ) -> anyhow::Result<JobFailure> {
-        let store = caller.node.store.get().context("the store is not open")?;
+        let node = &caller.node;
+        let store_with = |fence| LocalStore::new(node, node.application.clone(), fence).store();
         store.wait_for_leader().await?;
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!store.has_other_application(), OTHER_APPLICATION);
+        containment.check(&store_with(None)).await?;
         let (metadata, opened_at) = (caller.node.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
         let opened = write(caller, open).await.inspect_err(|error| {
@@ -101,25 +137,25 @@ impl Singleton {
             let fence = self.acquire(caller, store, session).await?;
             // Only now is this node certain to have applied the name.
             ensure!(!store.has_other_application(), OTHER_APPLICATION);
+            let fenced = store_with(Some(fence.clone()));
+            let is_after_crash = containment.begin(&fenced).await?;
             tracing::info!(job = self.lock, token = fence.token, "the job runs on this node");
-            let (node, start) = (&caller.node, Arc::clone(&self.start));
-            let fenced =
-                LocalStore::new(node, node.application.clone(), Some(fence.clone())).store();
+            let tracker = containment.tracker.clone();
+            let arguments = JobStart { store: fenced, is_after_crash, tracker: tracker.clone() };
+            let start = Arc::clone(&self.start);
             // Dropping the set aborts the job.
             let mut task = JoinSet::new();
-            task.spawn_on(async move { start(fenced).await }, &node.application_runtime);
-            loop {
-                match timeout(RENEWAL_INTERVAL, task.join_next()).await {
-                    Ok(Some(Ok(Err(error)))) => return Ok(JobFailure(error.to_string())),
-                    Ok(Some(Err(panic))) => return Ok(JobFailure(panic.to_string())),
-                    Ok(Some(Ok(Ok(()))) | None) => std::future::pending().await,
-                    // Below level 10, a client can release the lock.
-                    Err(_) => ensure!(
-                        store.unchecked_view().holds_lock(&fence.lock, fence.token).is_some(),
-                        "its lock was released"
-                    ),
-                }
-            }
+            let run = tracker.track(async move { start(arguments).await });
+            task.spawn_on(run, &node.application_runtime);
+            let failure = tokio::select! {
+                ended = wait_for_end(&mut task, store, &fence) => ended?,
+                error = containment.supervise() => return Err(error),
+            };
+            let Some(failure) = failure else {
+                containment.end().await?;
+                return std::future::pending().await;
+            };
+            Ok(failure)
         };
         tokio::select! {
             biased;
@@ -161,6 +197,28 @@ impl Singleton {
                     () = sleep(RENEWAL_INTERVAL), if !has_evicted => {}
                 }
             }
+        }
+    }
+}
+
+/// Waits until the job returns. Fails if it loses its lock.
+async fn wait_for_end(
+    task: &mut JoinSet<hearth_store::Result<()>>,
+    store: &RaftStore,
+    fence: &Fence,
+) -> anyhow::Result<Option<JobFailure>> {
+    loop {
+        match timeout(RENEWAL_INTERVAL, task.join_next()).await {
+            Ok(Some(Ok(Err(error)))) => return Ok(Some(JobFailure(error.to_string()))),
+            // The application's runtime has ended, and the node's is next.
+            Ok(Some(Err(error))) if error.is_cancelled() => std::future::pending().await,
+            Ok(Some(Err(panic))) => return Ok(Some(JobFailure(panic.to_string()))),
+            Ok(Some(Ok(Ok(()))) | None) => return Ok(None),
+            // Below level 10, a client can release the lock.
+            Err(_) => ensure!(
+                store.unchecked_view().holds_lock(&fence.lock, fence.token).is_some(),
+                "its lock was released"
+            ),
         }
     }
 }

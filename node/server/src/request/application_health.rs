@@ -1,0 +1,89 @@
+//! Whether the application runs on this node. The node is a healthy member either way.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+
+use hearth_monitoring::metrics::gauge_vec;
+use prometheus::{IntGaugeVec, Registry};
+use tokio::sync::watch;
+
+/// The condition of the application. One whose setup is in progress counts as running.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ApplicationState {
+    Running,
+    /// Its runtime makes no progress.
+    Blocked,
+    SetupFailed,
+    /// The setting `store_only` keeps it from starting.
+    StoreOnly,
+}
+
+impl ApplicationState {
+    const LABELS: [(Self, &str); 4] = [
+        (Self::Running, "running"),
+        (Self::Blocked, "blocked"),
+        (Self::SetupFailed, "setup_failed"),
+        (Self::StoreOnly, "store_only"),
+    ];
+}
+
+/// Evidence that the application's runtime has polled a task. Clones share it.
+#[derive(Clone, Default)]
+pub struct Progress(Arc<AtomicBool>);
+
+impl Progress {
+    #[inline]
+    pub fn record(&self) {
+        // All threads can share the cache line while it is only read.
+        if !self.0.load(Relaxed) {
+            self.0.store(true, Relaxed);
+        }
+    }
+
+    /// Returns whether there was progress since the last call.
+    pub fn take(&self) -> bool {
+        self.0.swap(false, Relaxed)
+    }
+}
+
+/// The state of the application, for the readiness checks, the metrics and the jobs.
+pub struct ApplicationHealth {
+    pub progress: Progress,
+    /// Whether another member could serve the requests of this node while it is blocked.
+    pub has_substitute: AtomicBool,
+    state: watch::Sender<ApplicationState>,
+    gauges: IntGaugeVec,
+}
+
+impl ApplicationHealth {
+    pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
+        let help = "1 for the state of this node's application, and 0 for the others: running, \
+                    blocked, setup_failed and store_only.";
+        let health = Self {
+            progress: Progress::default(),
+            has_substitute: AtomicBool::new(false),
+            state: watch::Sender::new(ApplicationState::Running),
+            gauges: gauge_vec(registry, "hearth_application_state", help, "state")?,
+        };
+        health.set_state(ApplicationState::Running);
+        Ok(health)
+    }
+
+    pub fn state(&self) -> ApplicationState {
+        *self.state.borrow()
+    }
+
+    pub fn set_state(&self, state: ApplicationState) {
+        for (other, label) in ApplicationState::LABELS {
+            self.gauges.with_label_values(&[label]).set((other == state).into());
+        }
+        self.state.send_replace(state);
+    }
+
+    /// Waits until the application is in `state`.
+    pub async fn wait_for(&self, state: ApplicationState) {
+        // This cannot fail, because `self` owns the sender.
+        drop(self.state.subscribe().wait_for(|current| *current == state).await);
+    }
+}
