@@ -160,6 +160,26 @@ def bad_release(drill):
     drill.passed("a bad release is undone")
 
 
+def crashing_release(drill):
+    image = os.environ["HEARTH_IMAGE"]
+    crashing = f"{image}-crashing"
+    dockerfile = f'FROM {image}\nENTRYPOINT ["sh", "-c", "echo panicked >&2; exit 101"]'
+    shell(f"docker build --quiet --tag {crashing} - <<'END'\n{dockerfile}\nEND")
+    drill.sandbox.callback(shell, f"docker rmi --force {crashing}")
+    drill.put("settings/limit", "10")
+    good = drill.call("GET", "/v1/kv?prefix=settings/")["revision"]
+    drill.call("PUT", "/v1/kv/settings/limit", "ten")
+    shell(f"docker compose kill n1 n2 n3; HEARTH_IMAGE={crashing} docker compose up -d n1 n2 n3")
+    wait_until("a crash", lambda: "panicked" in shell("docker compose logs n1"))
+
+    heading = "Run the store without the application"
+    drill.follow(heading, image=image, application="hearthd")
+    bad = good + 1
+    drill.follow("Undo a bad release", prefix="settings/", start=str(good), end=str(bad))
+    drill.follow(heading, 1, image=image)
+    drill.passed("a row is corrected after every node crashed at start")
+
+
 def backup_export(drill):
     drill.fill("users/")
     drill.append("Ada", 36, 7, 36)
@@ -216,6 +236,7 @@ def three_volumes(drill):
 SCENARIOS = {
     scenario.__name__: scenario
     for scenario in (
-        mistakes, deleted_prefix, bad_release, backup_export, two_volumes, three_volumes,
+        mistakes, deleted_prefix, bad_release, crashing_release, backup_export, two_volumes,
+        three_volumes,
     )
 }

@@ -326,6 +326,21 @@ groups:
           summary: The job {{ $labels.lock }} keeps failing.
           runbook: docs/runbooks/alerts.md#hearthjobfailing
 
+      - alert: HearthJobSetAside
+        expr: max by (job, lock) (hearth_job_set_aside) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The job {{ $labels.lock }} is set aside, because it keeps crashing or blocking nodes.
+          runbook: docs/runbooks/alerts.md#hearthjobsetaside
+
+      - alert: HearthApplicationDown
+        expr: max by (job, node, state) (hearth_application_state{state!="running"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The application does not run on {{ $labels.node }}: {{ $labels.state }}.'
+          runbook: docs/runbooks/alerts.md#hearthapplicationdown
+
       - alert: HearthIndexBuildFailed
         expr: max by (job) (hearth_indexes{state="failed"}) > 0
         for: 1m

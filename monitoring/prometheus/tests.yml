@@ -515,6 +515,9 @@ tests:
       - {series: 'hearth_job_active{node="n1", lock="hearth/queues/ok"}', values: 1x18 0x22}
       - {series: 'hearth_job_active{node="n2", lock="hearth/queues/ok"}', values: 0x20 1x20}
       - {series: 'hearth_job_failures_total{node="n1", lock="shop/clean"}', values: 0x5 1x15 3+2x20}
+      - {series: 'hearth_job_set_aside{node="n1", lock="shop/clean"}', values: 0x20 1x20}
+      - {series: 'hearth_application_state{node="n1", state="running"}', values: 1x20 0x20}
+      - {series: 'hearth_application_state{node="n1", state="blocked"}', values: 0x20 1x20}
       - {series: 'hearth_indexes{node="n1", state="ready"}', values: 1x40}
       - {series: 'hearth_indexes{node="n1", state="failed"}', values: 0x20 1x20}
     alert_rule_test:
@@ -550,6 +553,22 @@ tests:
             exp_annotations:
               summary: The job shop/clean keeps failing.
               runbook: docs/runbooks/alerts.md#hearthjobfailing
+      - {alertname: HearthJobSetAside, eval_time: 20m}
+      - alertname: HearthJobSetAside
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: critical, lock: shop/clean}
+            exp_annotations:
+              summary: The job shop/clean is set aside, because it keeps crashing or blocking nodes.
+              runbook: docs/runbooks/alerts.md#hearthjobsetaside
+      - {alertname: HearthApplicationDown, eval_time: 20m}
+      - alertname: HearthApplicationDown
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: critical, node: n1, state: blocked}
+            exp_annotations:
+              summary: 'The application does not run on n1: blocked.'
+              runbook: docs/runbooks/alerts.md#hearthapplicationdown
       - {alertname: HearthIndexBuildFailed, eval_time: 20m}
       - alertname: HearthIndexBuildFailed
         eval_time: 40m
