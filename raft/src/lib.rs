@@ -96,7 +96,7 @@ pub use hearth_state::state::contents::{State, View};
 pub use hearth_state::state::event::{Change, Event, EventId};
 pub use hearth_state::state::history::Removal;
 pub use hearth_state::state::indexes::query::{IndexState, IndexStatus};
-pub use hearth_state::state::jobs::QUEUE_PREFIX;
+pub use hearth_state::state::jobs::{JOB_RECORD_PREFIX, QUEUE_PREFIX};
 pub use hearth_state::state::key_index::{KeyIndex, KeyIter};
 pub use hearth_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,

@@ -35,7 +35,11 @@ type Exit = watch::Receiver<Option<Result<(), NodeError>>>;
 /// let any_port = ([127, 0, 0, 1], 0);
 /// let config = Config::new().data_dir(&directory).http_listen(any_port).peer_listen(any_port);
 /// let node = App::new("shop", "1.0.0").start(config).await?;
-/// node.ready().await?;
+/// if let Err(error) = node.ready().await {
+///     // After a failed setup, the store keeps running so that its data can be corrected.
+///     eprintln!("{error}");
+///     return Err(node.failed().await.into());
+/// }
 /// assert_eq!(node.store().add(Key::new("starts"), 1).await?, 1);
 /// node.shutdown().await?;
 /// # Ok(()) }

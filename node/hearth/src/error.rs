@@ -141,7 +141,8 @@ impl Error for NodeError {
 pub(crate) fn format_error_chain(error: &anyhow::Error) -> String {
     let mut line = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !line.ends_with(&cause) && !line.contains(&format!(": {cause}")) {
+        let is_quoted = line.ends_with(&cause) || line.ends_with(&format!("({cause})"));
+        if !is_quoted && !line.contains(&format!(": {cause}")) {
             line.push_str(": ");
             line.push_str(&cause);
         }

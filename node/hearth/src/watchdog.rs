@@ -26,17 +26,16 @@ const TICK: Duration = Duration::from_millis(500);
 /// Ticks are counted instead of time, so that a pause of the whole process counts as one.
 const SILENT_TICKS_MAX: u32 = 10;
 
-/// What a member tells the others.
+/// A member's response to the query [`TOPIC`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HealthReport {
     /// Differs for each start.
     pub(crate) incarnation: u64,
     /// Whether the previous process ended without a shutdown.
-    pub(crate) has_crashed: bool,
+    pub(crate) started_after_crash: bool,
     pub(crate) is_blocked: bool,
-    /// Whether the application has not been started, or its setup has not succeeded.
-    pub(crate) is_absent: bool,
+    pub(crate) is_set_up: bool,
     /// See [`RaftStore::peer_incarnations`].
     pub(crate) peers: BTreeMap<u64, Option<u64>>,
 }
@@ -55,9 +54,9 @@ pub(crate) struct MemberHealth {
 pub(crate) fn local_report(node: &NodeState, store: &RaftStore) -> HealthReport {
     HealthReport {
         incarnation: store.incarnation(),
-        has_crashed: store.has_crashed(),
+        started_after_crash: store.started_after_crash(),
         is_blocked: node.application_health.state() == ApplicationState::Blocked,
-        is_absent: health::setup_check(node).is_some(),
+        is_set_up: health::setup_check(node).is_none(),
         peers: store.peer_incarnations(),
     }
 }
@@ -120,7 +119,7 @@ async fn has_substitute(node: &NodeState) -> bool {
     // The members can serve whatever a compute-only node does.
     let Some(store) = node.store.get() else { return true };
     let is_serving = |member: &MemberHealth| {
-        member.is_ready && member.report.as_ref().is_none_or(|it| !it.is_blocked && !it.is_absent)
+        member.is_ready && member.report.as_ref().is_none_or(|it| !it.is_blocked && it.is_set_up)
     };
     query_members(store).await.iter().any(is_serving)
 }

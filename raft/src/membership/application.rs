@@ -22,8 +22,9 @@ impl Application {
             Some(other) if other != self.name && recorded != self.accepted.as_deref() => {
                 Err(format!(
                     "the cluster belongs to the application {other:?}, but this program is {:?}. Correct \
-                 data_dir, join or initial_cluster or, to take over the cluster and its data, start \
-                 with --accept-application {other:?} (HEARTH_ACCEPT_APPLICATION for dev)",
+                     data_dir, join or initial_cluster or, to take over the cluster and its data, start \
+                     with --accept-application {other:?} (HEARTH_ACCEPT_APPLICATION for dev). To only \
+                     repair its data, also add --store-only",
                     self.name
                 ))
             }

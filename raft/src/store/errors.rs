@@ -78,7 +78,7 @@ pub enum OpenError {
         "data_dir {path}: the cluster refused this as a copied data directory, because another \
          process was running as the same member. To start a separate cluster with its data, restore \
          a backup. Only if this is the real member, and the other process will never run again, \
-         delete {path}/shortened"
+         delete the marker file {path}/shortened"
     )]
     RefusedCopy {
         /// The data directory.

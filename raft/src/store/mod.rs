@@ -93,7 +93,7 @@ pub struct RaftStore {
     caught_up: watch::Receiver<bool>,
     /// Whether the cluster is known to accept this node's application. Writes wait for it.
     is_application_checked: Arc<AtomicBool>,
-    has_crashed: bool,
+    started_after_crash: bool,
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,
     /// Declared last, so that the directory lock is released after everything else is closed.
@@ -140,8 +140,8 @@ impl RaftStore {
     }
 
     /// Returns whether the previous process on this data directory ended without closing its store.
-    pub fn has_crashed(&self) -> bool {
-        self.has_crashed
+    pub fn started_after_crash(&self) -> bool {
+        self.started_after_crash
     }
 
     /// Returns the [incarnation](Self::incarnation) of each member's last handshake, by ID. It is `None` if

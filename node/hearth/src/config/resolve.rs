@@ -32,8 +32,11 @@ pub(crate) fn node_options(
         settings.app_listen.get_or_insert_with(|| DEFAULT_APP_LISTEN.to_owned());
     } else if let Some(key) = ["app_listen", "app_tls_cert"].iter().find(|it| sources.contains(it))
     {
-        let reason =
-            format!("{} serves everything on http_listen. Remove this setting", program.name);
+        let reason = format!(
+            "{} serves everything on http_listen. Remove this setting or, to stand in for another \
+             application, add --store-only",
+            program.name
+        );
         return Err(ConfigError(describe(key, &reason)));
     }
     // Startup and --check-config report a limit that is too low for any node.
@@ -70,7 +73,8 @@ pub(crate) fn node_options(
     let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearth_raft::Application {
         name: stands_in_for.unwrap_or(program.name).to_owned(),
-        version: program.version.to_owned(),
+        // This shows in `hearth status`, where the version of a stand-in would mislead.
+        version: if settings.store_only { "store_only" } else { program.version }.to_owned(),
         accepted: settings.accept_application.clone(),
     });
     options.warnings.extend(check.warnings.iter().map(|(key, reason)| describe(key, reason)));

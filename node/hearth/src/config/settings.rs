@@ -250,7 +250,7 @@ keys! {
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub app_listen: Option<String>,
         /// Maximum number of open connections to app.listen, including WebSockets. Further
-        /// connections wait to be accepted. It is lowered to a quarter of the file
+        /// connections replace idle ones of the address that has the most, or wait. It is lowered to a quarter of the file
         /// descriptor limit (ulimit -Hn), so that handlers can open files, and by default to 2 for
         /// each MiB of memory
         #[arg(default_value_t = 20_000, value_name = "N")]

@@ -58,7 +58,8 @@ pub struct DevCluster {
 ///
 /// Fails, leaving nothing running, if a port stays in use, the data directory does not match, the
 /// nodes are not all ready within 30 s, a node exits with code 2, or a node exits five times within
-/// 10 s. The error is a single line that the caller must print.
+/// 10 s. The error is a single line that the caller must print. A setup that is slow or has failed keeps
+/// the nodes running, so that its data can be corrected.
 pub(crate) async fn run(
     mut options: DevOptions,
     has_app_listener: bool,

@@ -1,5 +1,6 @@
 //! The life cycle of the application within a node: its setup, its listener and its shutdown hooks.
 
+use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,7 +24,7 @@ use crate::app::{App, ShutdownHook};
 use crate::config::options::NodeOptions;
 use crate::config::program::ApplicationSettings;
 use crate::context::Context;
-use crate::error::{NodeError, NodeErrorKind, format_error_chain};
+use crate::error::{NodeError, NodeErrorKind};
 use crate::singleton::Singleton;
 use crate::worker::Worker;
 
@@ -144,11 +145,10 @@ impl Application {
 
     /// Gives up an application whose setup has failed. The store keeps running, because the remedy may
     /// be to correct its data.
-    pub(crate) fn abandon(&mut self, state: &NodeState, error: &NodeError) {
+    pub(crate) fn abandon(&mut self, state: &NodeState, http: SocketAddr, error: &NodeError) {
         tracing::error!(
-            "{}. This node keeps voting and serving Hearth's API, but is not ready. Correct the \
-             cause, and restart it",
-            format_error_chain(&error.clone().into())
+            "{error}. This node keeps voting, and serves Hearth's API on {http}, but is not ready. \
+             Correct the cause, and restart it"
         );
         self.socket = None;
         self.singletons.clear();

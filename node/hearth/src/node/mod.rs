@@ -242,7 +242,7 @@ impl Serving {
                             if options.is_compute_only {
                                 break Some(error);
                             }
-                            application.abandon(state, &error);
+                            application.abandon(state, self.http_address, &error);
                             self.setup_failure.get_or_init(|| error);
                         }
                     }

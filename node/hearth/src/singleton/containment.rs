@@ -7,8 +7,11 @@
 //! - If its kernel closed its connections, or it was restarted without a shutdown, that is a *crash*.
 //!   Nothing tells `kill -9` from the kernel's reaction to a job that uses too much memory.
 //!
-//! A blocked node records the crash itself, if the job is on one of the blocked threads. After a crash,
-//! the job starts only when every voter is healthy again.
+//! A blocked node records the crash itself, if the job is on one of the blocked threads. If not, the
+//! job may still have spawned what blocks them, so it can leave only one blocked node without blame.
+//!
+//! After a crash, the job starts only when every voter is healthy again. While one is down, no queue
+//! claims a job either, because their handlers may share the bug.
 //!
 //! A crash counts against all jobs of its node. To tell them apart, those that have had two start one
 //! at a time, each with a *trial* period.
@@ -23,7 +26,7 @@ use std::time::Duration;
 use anyhow::bail;
 use hearth_node::request::application_health::{ApplicationState, Progress};
 use hearth_node::request::node_state::NodeState;
-use hearth_raft::{KeyRange, QUEUE_PREFIX, RaftStore};
+use hearth_raft::{JOB_RECORD_PREFIX, KeyRange, QUEUE_PREFIX, RaftStore};
 use hearth_store::queue::layout::QueueKeys;
 use hearth_store::{Code, Key, Store, Table};
 use serde::{Deserialize, Serialize};
@@ -33,7 +36,7 @@ use tokio::time::sleep;
 use crate::watchdog::{MemberHealth, query_members};
 
 /// By the name of the lock.
-const RECORDS: Table<JobRecord> = Table::new("hearth/jobs/");
+const RECORDS: Table<JobRecord> = Table::new(JOB_RECORD_PREFIX);
 /// Maximum time to wait for a voter that is down. It is twice the longest back-off of Kubernetes.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
 /// Time for which a job must run before its crashes are forgotten.
@@ -43,16 +46,22 @@ const CRASHES_BEFORE_TRIAL: usize = 2;
 /// A job is set aside after this many crashes in a trial, or in all.
 const FAILED_TRIALS_MAX: usize = 2;
 const CRASHES_MAX: usize = 8;
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The error of a job that must not start yet. The reason has been logged.
+#[derive(Debug, thiserror::Error)]
+#[error("the job is withheld")]
+pub(super) struct Withheld;
 
 /// The recent history of a singleton or a queue. Only the holder of its lock writes it.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 struct JobRecord {
     running: Option<JobInstance>,
-    crashed: Vec<JobInstance>,
+    crashes: Vec<JobInstance>,
     /// The cluster clock at the latest crash, until the job starts again.
     crashed_at_ms: Option<u64>,
+    /// Whether the job has moved off a node that something else seemed to block.
+    has_left_blocked_node: bool,
 }
 
 /// One run of a job.
@@ -69,7 +78,7 @@ struct JobInstance {
 impl JobRecord {
     /// Another version may have the correction, so each has its own count.
     fn crashes_of<'a>(&'a self, version: &'a str) -> impl Iterator<Item = &'a JobInstance> {
-        self.crashed.iter().filter(move |instance| instance.version == version)
+        self.crashes.iter().filter(move |instance| instance.version == version)
     }
 
     fn is_set_aside(&self, version: &str) -> bool {
@@ -78,7 +87,7 @@ impl JobRecord {
     }
 
     fn record_crash(&mut self, now_ms: u64) {
-        self.crashed.extend(self.running.take());
+        self.crashes.extend(self.running.take());
         self.crashed_at_ms = Some(now_ms);
     }
 }
@@ -137,21 +146,27 @@ impl<'a> Containment<'a> {
         Self { node, raft, lock, version, key, fenced: None, trial: None, tracker }
     }
 
-    /// Fails if the job is set aside.
+    /// Fails while the job must not start. Nobody holds its lock meanwhile, so the status and the alerts
+    /// show that it does not run.
     pub(super) async fn check(&self, store: &Store) -> anyhow::Result<()> {
-        self.refuse_if_set_aside(&self.read(store).await?)
+        let record = self.read(store).await?;
+        self.refuse_if_set_aside(&record)?;
+        self.refuse_until_healthy(&record).await
     }
 
-    /// Waits until the job may start, and records that it runs here. Returns whether its previous
-    /// instance has crashed.
+    /// Records that the job runs here, unless it must not start. Returns whether its previous instance
+    /// has crashed.
     pub(super) async fn begin(&mut self, fenced: &Store) -> anyhow::Result<bool> {
         let mut record = self.read(fenced).await?;
         if let Some(previous) = &record.running
             && !self.is_idle_queue()
             && has_crashed(previous, &query_members(self.raft).await)
         {
-            let (job, node) = (self.lock, &previous.node);
-            tracing::warn!(job, node, "a node crashed while it ran the job");
+            tracing::warn!(
+                job = self.lock,
+                node = previous.node,
+                "a node crashed while it ran the job"
+            );
             record.record_crash(self.raft.now_ms());
             self.write(fenced, &record).await?;
         }
@@ -159,11 +174,8 @@ impl<'a> Containment<'a> {
         if record.crashes_of(self.version).count() >= CRASHES_BEFORE_TRIAL {
             self.trial = Some(self.node.jobs.trial.lock().await);
         }
-        let is_after_crash = record.crashed_at_ms.is_some();
-        if is_after_crash {
-            record = self.wait_for_voters(fenced).await?;
-        }
-        record.crashed_at_ms = None;
+        self.refuse_until_healthy(&record).await?;
+        let is_after_crash = record.crashed_at_ms.take().is_some();
         record.running = Some(JobInstance {
             node: self.node.name.clone(),
             incarnation: self.raft.incarnation(),
@@ -183,7 +195,11 @@ impl<'a> Containment<'a> {
                 .await?;
             self.trial = None;
             sleep(RECOVERY_TIME - TRIAL_TIME).await;
-            self.update(|record| record.crashed.clear()).await
+            self.update(|record| {
+                record.crashes.clear();
+                record.has_left_blocked_node = false;
+            })
+            .await
         };
         match recover.await {
             Ok(()) => std::future::pending().await,
@@ -193,41 +209,46 @@ impl<'a> Containment<'a> {
 
     /// Records that the job no longer runs here, and whether it blocks the runtime.
     pub(super) async fn end(&mut self) -> anyhow::Result<()> {
-        let is_blocking = self.node.application_health.state() == ApplicationState::Blocked
-            && self.tracker.polls.load(Relaxed) > 0;
-        let now_ms = self.raft.now_ms();
-        if is_blocking && self.fenced.is_some() {
-            tracing::error!(job = self.lock, "the job blocks a thread of the application");
-            self.update(|record| record.record_crash(now_ms)).await?;
-        } else {
-            self.update(|record| record.running = None).await?;
-        }
+        let is_blocked = self.node.application_health.state() == ApplicationState::Blocked
+            && !self.is_idle_queue();
+        let is_on_thread = self.tracker.polls.load(Relaxed) > 0;
+        let change = |record: &mut JobRecord| {
+            if is_blocked && (is_on_thread || record.has_left_blocked_node) {
+                tracing::error!(job = self.lock, "the job seems to block the application");
+                record.record_crash(self.raft.now_ms());
+            } else {
+                record.has_left_blocked_node |= is_blocked;
+                record.running = None;
+            }
+        };
+        self.update(change).await?;
         self.fenced = None;
         self.trial = None;
         Ok(())
     }
 
-    /// Returns the record, which an operator may delete to end the wait.
-    async fn wait_for_voters(&self, store: &Store) -> anyhow::Result<JobRecord> {
-        loop {
-            let record = self.read(store).await?;
-            let Some(crashed_at_ms) = record.crashed_at_ms else { return Ok(record) };
-            let waited = Duration::from_millis(self.raft.now_ms().saturating_sub(crashed_at_ms));
-            let members = query_members(self.raft).await;
-            let Some(member) = members.iter().find(|it| delays_start(it, waited)) else {
-                return Ok(record);
-            };
-            if self.node.jobs.log_throttle.should_log(self.lock) {
-                tracing::warn!(
-                    job = self.lock,
-                    "the job may have crashed or blocked a node, so it waits until {} is healthy. \
-                     Restart that node or, to start the job now, run hearth kv delete {}",
-                    member.name,
-                    self.key.as_str()
-                );
-            }
-            sleep(POLL_INTERVAL).await;
+    async fn refuse_until_healthy(&self, record: &JobRecord) -> anyhow::Result<()> {
+        let Some(crashed_at_ms) = record.crashed_at_ms else {
+            self.node.jobs.record_suspect(self.lock, false);
+            return Ok(());
+        };
+        let waited = Duration::from_millis(self.raft.now_ms().saturating_sub(crashed_at_ms));
+        let members = query_members(self.raft).await;
+        let is_down = members.iter().any(|member| is_awaited_voter(member, waited));
+        self.node.jobs.record_suspect(self.lock, is_down);
+        let Some(member) = members.iter().find(|member| delays_start(member, waited)) else {
+            return Ok(());
+        };
+        if self.node.jobs.log_throttle.should_log(self.lock) {
+            tracing::warn!(
+                job = self.lock,
+                "the job may have crashed or blocked a node, so it waits until {} is healthy. While a \
+                 voter is down, so do all queues. Restart that node or, to start the job now, run hearth kv delete {}",
+                member.name,
+                self.key.as_str()
+            );
         }
+        bail!(Withheld)
     }
 
     fn refuse_if_set_aside(&self, record: &JobRecord) -> anyhow::Result<()> {
@@ -243,7 +264,8 @@ impl<'a> Containment<'a> {
             );
         }
         if is_set_aside {
-            bail!("it is set aside");
+            self.node.jobs.record_suspect(self.lock, false);
+            bail!(Withheld);
         }
         Ok(())
     }
@@ -276,12 +298,13 @@ impl<'a> Containment<'a> {
     }
 
     async fn write(&self, store: &Store, record: &JobRecord) -> anyhow::Result<()> {
-        let written = match *record == JobRecord::default() {
-            true => store.delete(&self.key).await.map(drop),
-            false => store.put(&self.key, record).await.map(drop),
+        let written = if *record == JobRecord::default() {
+            store.delete(&self.key).await.map(drop)
+        } else {
+            store.put(&self.key, record).await.map(drop)
         };
         match written {
-            // The job may be the one that deletes data.
+            // This happens below feature level 11. The job may be the one that deletes data.
             Err(error) if error.code() == Code::StorageFull => {
                 tracing::warn!(job = self.lock, %error, "cannot update the record of the job");
                 Ok(())
@@ -291,11 +314,13 @@ impl<'a> Containment<'a> {
     }
 }
 
-/// Returns whether the process of `instance` has ended without a shutdown.
+/// Returns whether the process of `instance` has ended without a shutdown, or is blocked.
 fn has_crashed(instance: &JobInstance, members: &[MemberHealth]) -> bool {
     let Some(member) = members.iter().find(|it| it.name == instance.node) else { return false };
     match &member.report {
-        Some(report) => report.incarnation != instance.incarnation && report.has_crashed,
+        // It could not record whether the job was the cause.
+        Some(report) if report.incarnation == instance.incarnation => report.is_blocked,
+        Some(report) => report.started_after_crash,
         None => {
             let reports = members.iter().filter_map(|other| other.report.as_ref());
             let mut seen = reports.filter_map(|report| report.peers.get(&member.id));
@@ -307,7 +332,11 @@ fn has_crashed(instance: &JobInstance, members: &[MemberHealth]) -> bool {
 /// A member that is down may never return, but a blocked one has an alert, and can be restarted.
 fn delays_start(member: &MemberHealth, waited: Duration) -> bool {
     let is_blocked = member.report.as_ref().is_some_and(|report| report.is_blocked);
-    is_blocked || (member.is_voter && !member.is_ready && waited < RESTART_TIMEOUT)
+    is_blocked || is_awaited_voter(member, waited)
+}
+
+fn is_awaited_voter(member: &MemberHealth, waited: Duration) -> bool {
+    member.is_voter && !member.is_ready && waited < RESTART_TIMEOUT
 }
 
 #[cfg(test)]
@@ -323,10 +352,19 @@ mod tests {
     #[test]
     fn only_the_end_of_a_process_is_a_crash() {
         let instance = JobInstance { node: "n1".to_owned(), incarnation: 7, ..<_>::default() };
-        let process =
-            |incarnation, has_crashed| HealthReport { incarnation, has_crashed, ..<_>::default() };
+        let process = |incarnation, started_after_crash| HealthReport {
+            incarnation,
+            started_after_crash,
+            ..<_>::default()
+        };
         for (case, report, seen, expected) in [
             ("it still runs", Some(process(7, true)), None, false),
+            (
+                "it is blocked",
+                Some(HealthReport { is_blocked: true, ..process(7, false) }),
+                None,
+                true,
+            ),
             ("it was shut down", Some(process(8, false)), Some(8), false),
             ("it was restarted", Some(process(8, true)), Some(8), true),
             ("it is silent", None, Some(7), false),
@@ -355,8 +393,8 @@ mod tests {
             |is_on_trial| JobInstance { version: "1".into(), is_on_trial, ..<_>::default() };
         for (plain, trials, expected) in [(2, 1, false), (2, 2, true), (7, 0, false), (8, 0, true)]
         {
-            let crashed = (0..plain + trials).map(|number| crash(number >= plain)).collect();
-            let record = JobRecord { crashed, ..<_>::default() };
+            let crashes = (0..plain + trials).map(|number| crash(number >= plain)).collect();
+            let record = JobRecord { crashes, ..<_>::default() };
             assert_eq!([record.is_set_aside("1"), record.is_set_aside("2")], [expected, false]);
         }
     }

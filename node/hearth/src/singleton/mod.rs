@@ -23,8 +23,8 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use crate::singleton::containment::Containment;
 pub(crate) use crate::singleton::containment::PollTracker;
+use crate::singleton::containment::{Containment, Withheld};
 
 const SESSION_TTL_MS: u64 = 5000;
 /// Time after the start of a renewal for which the job may run. The rest of the TTL is a margin.
@@ -100,7 +100,7 @@ impl Singleton {
                     let next = (2 * delay).min(RETRY_DELAY_MAX);
                     std::mem::replace(&mut delay, next)
                 }
-                Some(Err(error)) if session.is_some() => {
+                Some(Err(error)) if session.is_some() && !error.is::<Withheld>() => {
                     tracing::warn!(job, "this node stopped running or awaiting the job: {error:#}");
                     RETRY_DELAY_MIN
                 }

@@ -6,10 +6,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::iter::successors;
-use std::sync::{Arc, Once};
+use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
 
 use axum::BoxError;
+use hearth_node::request::node_state::NodeState;
 use hearth_raft::{KeyRange, RaftStore, State, WatchOutcome};
 use hearth_store::queue::QueueOptions;
 use hearth_store::queue::layout::{JobRow, QueueKeys};
@@ -26,6 +27,7 @@ use crate::worker::job::Job;
 /// The delay after a failed batch. It doubles while batches keep failing.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum time to wait, because the cluster clock may be corrected meanwhile.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -34,6 +36,7 @@ pub(super) struct Dispatcher<'a> {
     worker: &'a Worker,
     queue: QueueOptions,
     raft: &'a RaftStore,
+    node: Weak<NodeState>,
     /// Fenced by the queue's lock.
     store: Store,
     is_after_crash: bool,
@@ -48,12 +51,18 @@ pub(super) struct Dispatcher<'a> {
 }
 
 impl<'a> Dispatcher<'a> {
-    pub(super) fn new(worker: &'a Worker, raft: &'a RaftStore, start: JobStart) -> Self {
+    pub(super) fn new(
+        worker: &'a Worker,
+        raft: &'a RaftStore,
+        node: Weak<NodeState>,
+        start: JobStart,
+    ) -> Self {
         let JobStart { store, is_after_crash, tracker } = start;
         Self {
             worker,
             queue: worker.declaration.queue,
             raft,
+            node,
             store,
             is_after_crash,
             tracker,
@@ -114,6 +123,9 @@ impl<'a> Dispatcher<'a> {
         let (keys, mut steps) = (QueueKeys(self.queue.name), self.ended.clone());
         if self.free_slots() == 0 {
             return (steps, WAIT_MAX);
+        }
+        if self.node.upgrade().is_some_and(|node| node.jobs.has_suspect()) {
+            return (steps, SUSPECT_CHECK_INTERVAL);
         }
         let running = self.running.values().map(|(id, _)| *id);
         let mut known: HashSet<_> = running.chain(steps.iter().map(|(id, _)| *id)).collect();

@@ -164,11 +164,13 @@ impl Worker {
             _ = stopped.wait_for(|stopped| *stopped) => return,
         }
         let shared = (Arc::clone(&worker), Arc::clone(&raft), stopped.clone());
+        let weak_node = Arc::downgrade(&node);
         let start = move |start| {
+            let node = weak_node.clone();
             let (worker, raft, stopped) = shared.clone();
             async move {
                 let _dispatching = worker.dispatching.lock().await;
-                Dispatcher::new(&worker, &raft, start).run(stopped).await
+                Dispatcher::new(&worker, &raft, node, start).run(stopped).await
             }
             .boxed()
         };

@@ -12,7 +12,7 @@ use hearth::{App, Error, Job, Key, Queue, Result, Store, Table};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::{api, client, empty_app, logs, serving, start, wait_until, within_timeout};
+use crate::{api, client, config, empty_app, logs, serving, start, wait_until, within_timeout};
 
 const LIMIT: Key<u32> = Key::new("limit");
 
@@ -179,6 +179,68 @@ async fn a_job_that_blocks_its_node_stays_off_the_others() {
     assert!(attempts.is_empty());
     drop(closed);
     assert_eq!(within_timeout(attempts.recv()).await, Some(2));
+}
+
+#[tokio::test]
+async fn a_job_that_spawns_what_blocks_its_node_spares_the_last_one() {
+    logs::collect();
+    let gate = Gate::default();
+    let _closed = gate.close();
+    let (sender, starts) = mpsc::unbounded_channel();
+    let job = move |_| {
+        sender.send(()).unwrap();
+        gate.block_runtime();
+        std::future::pending()
+    };
+    let _cluster = start(3, move || empty_app().singleton("spawner", job.clone()), &[]).await;
+    let waits = async || !logs::lines_with("delete hearth/jobs/test/spawner").is_empty();
+    wait_until("the job waits", waits).await;
+    assert_eq!(starts.len(), 2);
+}
+
+#[tokio::test]
+async fn after_a_crash_no_queue_starts_a_job_even_on_a_full_store() {
+    const JOBS: Queue<()> = Queue::new("bystander");
+    logs::collect();
+    let (sender, mut attempts) = mpsc::unbounded_channel();
+    let app = move || {
+        let sender = sender.clone();
+        let handler = move |_, ()| std::future::ready(sender.send(()));
+        empty_app().singleton("suspect", |_| std::future::pending()).worker(JOBS, 1, handler)
+    };
+    let flags = ["--request-timeout=50s", "--storage-data-bytes-max=1MiB"];
+    let mut cluster = Cluster::start_with(3, app, config(flags)).await.unwrap();
+    let store = cluster.store(0);
+    let holder = async |cluster: &Cluster, node| {
+        let record = Key::<serde_json::Value>::new("hearth/jobs/test/suspect");
+        let record = cluster.store(node).get(record).await.unwrap()?.value;
+        Some(record["running"]["node"].as_str()?[1..].parse::<usize>().unwrap() - 1)
+    };
+    let rows = Table::<String>::new("filler/");
+    store.put(rows.key("first"), &"x".repeat(1000)).await.unwrap();
+    let mut names = 0..;
+    for bytes in [100_000, 10_000, 1000, 100, 1] {
+        while store.put(rows.key(names.next().unwrap()), &"x".repeat(bytes)).await.is_ok() {}
+    }
+    store.delete(Key::<()>::new("hearth/jobs/test/suspect")).await.unwrap();
+    while store.put(rows.key(names.next().unwrap()), "x").await.is_ok() {}
+    // Each job starts again, and so must record itself on the full store.
+    for node in 0..3 {
+        cluster.restart(node).await.unwrap();
+    }
+    wait_until("the job runs", async || holder(&cluster, 0).await.is_some()).await;
+
+    let crashed = holder(&cluster, 0).await.unwrap();
+    cluster.kill(crashed);
+    let warnings = async || logs::lines_with("delete hearth/jobs/test/suspect").len() >= 2;
+    wait_until("both other nodes withhold the job", warnings).await;
+    let store = cluster.store((crashed + 1) % 3);
+    store.delete(rows.key("first")).await.unwrap();
+    store.transact(async |tx| -> Result<_> { Ok(_ = tx.enqueue(JOBS, &())) }).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert!(attempts.is_empty());
+    cluster.restart(crashed).await.unwrap();
+    within_timeout(attempts.recv()).await;
 }
 
 #[tokio::test]

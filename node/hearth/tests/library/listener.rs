@@ -121,6 +121,12 @@ async fn full_listener_blocks_neither_probes_nor_the_api() {
 #[tokio::test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
 async fn a_full_listener_evicts_from_the_address_with_the_most_connections() {
+    assert_evicts(b"GET / HTTP/1.1\r\n").await;
+    // The preface of HTTP/2, and empty settings.
+    assert_evicts(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+}
+
+async fn assert_evicts(sent: &[u8]) {
     // No timeout frees a connection within the test.
     let flags = ["--app-connections-max=4", "--http-header-timeout=10m", "--app-idle-timeout=10m"];
     let cluster = start(1, serving(router()), &flags).await;
@@ -129,7 +135,8 @@ async fn a_full_listener_evicts_from_the_address_with_the_most_connections() {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, host], 0).into()).unwrap();
         let mut stream = socket.connect(address(&cluster, 0)).await.unwrap();
-        stream.write_all(b"GET / HTTP/1.1\r\nHost: localhost\r\n").await.unwrap();
+        let own = b"GET / HTTP/1.1\r\nHost: localhost\r\n";
+        stream.write_all(if host == 2 { own } else { sent }).await.unwrap();
         unfinished.push(stream);
     }
     assert_eq!(within_timeout(client(&cluster, 0).get("/")).await.unwrap().status, 404);

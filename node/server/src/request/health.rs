@@ -25,10 +25,10 @@ pub const CHECK_NAMES: [&str; 10] = [
 /// the [`ready_checks`], because the node is a healthy member meanwhile.
 pub fn application_check(node: &NodeState) -> Option<Check> {
     let health = &node.application_health;
-    let is_replaced = health.state() == ApplicationState::Blocked
+    let is_withdrawn = health.state() == ApplicationState::Blocked
         && health.has_substitute.load(Ordering::Relaxed);
     let reason = "the application's threads are blocked. See this node's log";
-    setup_check(node).or_else(|| is_replaced.then(|| ("application", Err(reason.to_owned()))))
+    setup_check(node).or_else(|| is_withdrawn.then(|| ("application", Err(reason.to_owned()))))
 }
 
 /// Returns a failing check until the application's setup has succeeded. The probes are public, so it

@@ -11,6 +11,7 @@ use hearth_monitoring::log_throttle::LogThrottle;
 use hearth_monitoring::metrics::{counter_vec, gauge_vec};
 use hearth_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
 use hearth_store::queue::layout::QueueKeys;
+use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
 /// Maximum number of steps of a search for undeclared jobs. Clients can write keys and take locks
@@ -24,6 +25,8 @@ pub struct Jobs {
     /// Held by a job that is suspected of crashing nodes, while it starts.
     pub trial: tokio::sync::Mutex<()>,
     locks: OnceLock<Vec<String>>,
+    /// The locks of the jobs that wait for a voter that they may have crashed.
+    suspects: Mutex<BTreeSet<String>>,
     set_aside: IntGaugeVec,
     failures: IntCounterVec,
     active: IntGaugeVec,
@@ -40,6 +43,7 @@ impl Jobs {
             log_throttle: LogThrottle::default(),
             trial: tokio::sync::Mutex::default(),
             locks: OnceLock::new(),
+            suspects: Mutex::default(),
             set_aside: gauge_vec(
                 registry,
                 "hearth_job_set_aside",
@@ -86,6 +90,20 @@ impl Jobs {
     /// Counts an error or a panic of the job with this lock.
     pub fn count_failure(&self, lock: &str) {
         self.failures.with_label_values(&[lock]).inc();
+    }
+
+    /// Records whether the job with this lock waits for a voter that it may have crashed.
+    pub fn record_suspect(&self, lock: &str, is_suspect: bool) {
+        if is_suspect {
+            self.suspects.lock().insert(lock.to_owned());
+        } else {
+            self.suspects.lock().remove(lock);
+        }
+    }
+
+    /// Returns whether there is such a job. No queue may then start one.
+    pub fn has_suspect(&self) -> bool {
+        !self.suspects.lock().is_empty()
     }
 
     /// Records whether the job with this lock is set aside, and returns the previous answer.

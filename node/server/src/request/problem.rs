@@ -354,10 +354,9 @@ impl Problem {
 
 impl From<Problem> for hearth_store::Error {
     fn from(problem: Problem) -> Self {
-        match problem.is_misuse {
-            true => problem.into_public_error().misuse(),
-            false => problem.into_public_error().of_backend(),
-        }
+        let is_misuse = problem.is_misuse;
+        let error = problem.into_public_error();
+        if is_misuse { error.misuse() } else { error.of_backend() }
     }
 }
 

@@ -28,6 +28,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
+use tokio::task::unconstrained;
 
 use crate::server::connection::Connection;
 use crate::server::listener::BUFFER_BYTES;
@@ -38,6 +39,11 @@ const TICKS_PER_TIMEOUT: u32 = 4;
 /// Time for which a request may stall near the connection limit. A slow download shows progress only
 /// when a large part of the kernel's send buffer has drained.
 const STALL_TIMEOUT_MIN: Duration = Duration::from_secs(30);
+/// Time in which an evicted HTTP/2 client can acknowledge the shutdown. hyper would wait indefinitely.
+const EVICTION_GRACE: Duration = Duration::from_millis(100);
+/// Maximum number of HTTP/2 requests of all connections that wait for a file descriptor. Each holds its
+/// headers, and up to 1 MiB of its body.
+pub(super) const WAITING_STREAMS_MAX: usize = 256;
 
 /// The state of a connection from which its timeouts follow.
 pub(super) struct Activity {
@@ -104,11 +110,15 @@ pub(super) async fn serve(
     let mut served = pin!(builder.serve_connection_with_upgrades(TokioIo::new(stream), service));
     let mut is_closing = false;
     loop {
+        let is_leaving = is_closing
+            && activity.is_evicted.load(Relaxed)
+            && activity.is_http2.load(Relaxed)
+            && activity.is_idle();
         let event = async {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop), if !is_closing => true,
                 () = activity.eviction.notified(), if !is_closing => true,
-                () = tokio::time::sleep(tick) => false,
+                () = tokio::time::sleep(if is_leaving { EVICTION_GRACE } else { tick }) => false,
             }
         };
         // The set polls the event only when it was woken, which saves a shared lock per request.
@@ -119,8 +129,11 @@ pub(super) async fn serve(
         };
         drop(event);
         // A graceful shutdown would wait for the rest of the headers.
-        if activity.is_evicted.load(Relaxed) && activity.header_ticks.load(Relaxed) > 0 {
-            return Err("app.connections_max was reached, and the headers were incomplete".into());
+        let has_partial_headers = activity.header_ticks.load(Relaxed) > 0;
+        if (is_leaving && activity.is_idle())
+            || (has_partial_headers && activity.is_evicted.load(Relaxed))
+        {
+            return Err("it was evicted, because app.connections_max was reached".into());
         }
         let ticks =
             activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
@@ -189,11 +202,17 @@ async fn handle(
 /// requests.
 async fn stream_permit(activity: &Activity) -> Option<OwnedSemaphorePermit> {
     let server = &activity.connection.server;
+    let wait = async {
+        if let Ok(_waiting) = server.waiting_streams.try_acquire() {
+            tokio::time::sleep(server.node.timeouts.request_timeout).await;
+        }
+    };
     tokio::select! {
         biased;
-        permit = Arc::clone(&activity.first_stream).acquire_owned() => permit.ok(),
-        permit = server.extra_streams.clone()?.acquire_owned() => permit.ok(),
-        () = tokio::time::sleep(server.node.timeouts.request_timeout) => None,
+        // A task that has used up its budget must not look as if it had to wait.
+        permit = unconstrained(Arc::clone(&activity.first_stream).acquire_owned()) => permit.ok(),
+        permit = unconstrained(server.extra_streams.clone()?.acquire_owned()) => permit.ok(),
+        () = wait => None,
     }
 }
 

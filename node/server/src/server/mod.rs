@@ -79,6 +79,8 @@ pub struct Server {
     open_connections: OpenConnections,
     /// On `app.listen`, the permits for HTTP/2 requests beyond the first of each connection.
     extra_streams: Option<Arc<Semaphore>>,
+    /// The permits to wait for one of those.
+    waiting_streams: Semaphore,
 }
 
 /// The endpoints that a listener serves.
@@ -133,6 +135,7 @@ impl Server {
             has_open_roles: trust.has_open_roles,
             open_connections: OpenConnections::default(),
             extra_streams: None,
+            waiting_streams: Semaphore::new(application::WAITING_STREAMS_MAX),
         }
     }
 

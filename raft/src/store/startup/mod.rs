@@ -128,10 +128,10 @@ impl RaftStore {
     async fn detect_crash(&mut self) {
         let data_dir = Arc::clone(&self.data_dir);
         match storage::run_blocking(move || data_dir.replace_running(true)).await {
-            Ok(was_running) => self.has_crashed = was_running,
+            Ok(was_running) => self.started_after_crash = was_running,
             Err(error) => tracing::warn!(%error, "failed to record that the store is running"),
         }
-        if self.has_crashed {
+        if self.started_after_crash {
             tracing::warn!(
                 "the previous process crashed, was killed or lost power. No acknowledged write is \
                  lost. For the cause, see its standard error and the kernel's log"

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::command::context::WriteContext;
 use crate::command::key::Key;
-use crate::command::level::LEVEL_10;
+use crate::command::level::{LEVEL_10, LEVEL_11};
 use crate::command::op::{Op, Precondition, Predicate, SESSIONS_MAX, Txn, TxnOp};
 use crate::command::principal::{APPLICATION_PRINCIPAL, Submitter};
 use crate::command::reply::Rejection;
@@ -20,6 +20,11 @@ use crate::state::locks::{LockEntry, lock_entry_key};
 
 /// The prefix of the rows and the locks of queues. The last segment of a row's key is its job's ID.
 pub const QUEUE_PREFIX: &str = "hearth/queues/";
+/// The prefix of the record that the holder of a job's lock keeps about its crashes. The name of the
+/// lock follows.
+pub const JOB_RECORD_PREFIX: &str = "hearth/jobs/";
+/// Maximum size of such a record in [`Bookkeeping`].
+const JOB_RECORD_BYTES_MAX: usize = 16 << 10;
 /// Number of sessions beyond [`SESSIONS_MAX`] that only jobs can open. A node needs one per job.
 const RESERVED_SESSIONS: u64 = 10_000;
 /// Maximum growth of a row in [`Bookkeeping::Progress`].
@@ -32,7 +37,7 @@ const RESERVE_DIVISOR: u64 = 16;
 /// A write that keeps jobs running, and adds neither jobs nor other data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bookkeeping {
-    /// A session, a lock or a claim. The numbers of nodes and of jobs bound them.
+    /// A session, a lock, a job's record or a claim. The numbers of nodes and of jobs bound them.
     Progress,
     /// A worker adds an error message to a row.
     Failure,
@@ -134,6 +139,13 @@ impl State {
         match op {
             Op::OpenSession { .. } | Op::AcquireLock { .. } if submitter.is_application() => {
                 Some(Bookkeeping::Progress)
+            }
+            Op::Put { key, value, .. } if submitter.is_application() => {
+                let lock = str::from_utf8(key).ok()?.strip_prefix(JOB_RECORD_PREFIX)?;
+                let is_record = self.feature_level() >= LEVEL_11
+                    && value.len() <= JOB_RECORD_BYTES_MAX
+                    && self.job_holding(lock).is_some();
+                is_record.then_some(Bookkeeping::Progress)
             }
             Op::Txn(txn) if txn.or_else.is_empty() => self.row_bookkeeping(submitter, txn),
             _ => None,

@@ -164,6 +164,23 @@ fn full_store_accepts_only_bounded_bookkeeping() {
 }
 
 #[test]
+fn full_store_accepts_the_record_of_a_running_job_from_level_11() {
+    for (level, submitter, lock, bytes, expected) in [
+        (LEVEL_11, job(), LOCK, 100, true),
+        (LEVEL_10, job(), LOCK, 100, false),
+        (LEVEL_11, CLIENT, LOCK, 100, false),
+        (LEVEL_11, job(), "no job", 100, false),
+        (LEVEL_11, job(), LOCK, JOB_RECORD_BYTES_MAX + 1, false),
+    ] {
+        let mut state = state_at(level);
+        contend(&mut state, job(), 1);
+        let put = Op::put(format!("{JOB_RECORD_PREFIX}{lock}"), vec![0; bytes]);
+        let reply = apply_when(&mut state, 0, command(submitter, &put).with_quota(1)).reply;
+        assert_eq!(matches!(reply, Reply::Written { .. }), expected, "{level} {lock} {bytes}");
+    }
+}
+
+#[test]
 fn enqueuer_gains_only_the_right_to_put_job_rows() {
     let (writer, reader) = (principal("w", "write", "own/"), principal("r", "read", "own/"));
     let enqueuer = || Submitter::Enqueuer(writer.clone());
