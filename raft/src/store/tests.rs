@@ -10,6 +10,8 @@ use prometheus::Registry;
 
 use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
 use crate::simulation;
+use crate::transport::handshake::client::ConnectError;
+use crate::transport::handshake::message::Channel;
 use crate::transport::socket::tcp::TcpListener;
 use crate::{
     ChangeMode, ChangeRequest, Member, MemberChange, RaftStore, Risk, State, StoreOptions,
@@ -68,5 +70,30 @@ async fn upgrade_raises_feature_level_durably() {
 
     let store = open().await;
     assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST);
+    store.close(TIMEOUT).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_calls_itself_is_not_refused_as_a_copy() {
+    let dir = tempfile::TempDir::new().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let data_dir = Arc::new(DataDir::lock(dir.path()).unwrap());
+    let staged = StagedCluster::create(data_dir, 0, 0).unwrap();
+    let member = Member::new("n1", address.clone());
+    let origin = crate::ClusterOrigin::Operator;
+    staged.commit(member, origin, State::default(), TokenPolicy::Drop).await.unwrap();
+    let options = StoreOptions {
+        initial_cluster: Vec::new(),
+        peer_advertise: address.clone(),
+        stall_timeout: TIMEOUT,
+        ..simulation::node::options("n1", dir.path())
+    };
+    let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
+
+    let peers = &store.router.peers;
+    let handshake = peers.handshake(Channel::Control, peers.node_id);
+    let error = peers.registry.connect(&address, &handshake).await.err().unwrap();
+    assert!(!matches!(error, ConnectError::Rejected { .. }), "{error}");
     store.close(TIMEOUT).await.unwrap();
 }

@@ -36,6 +36,10 @@ impl RpcServer {
         if !caller.peer_identity.allows_name(&member.name) {
             return Ok(Err(HandshakeRejection::CertificateMismatch { name: member.name }));
         }
+        // A node whose Raft has failed may call itself as its leader, and must not take that for a copy.
+        if node_info.process == self.peers.registry.local_process {
+            return Err(io::Error::other("this process has connected to itself"));
+        }
         if id == local.node_id {
             return Ok(Err(HandshakeRejection::DuplicateProcess { address: member.peer }));
         }
