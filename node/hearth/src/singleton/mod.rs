@@ -85,7 +85,8 @@ impl Singleton {
             };
             if let Some(session) = session {
                 // If this fails, the successor asks this node what has happened.
-                drop(timeout(CLOSE_TIMEOUT, containment.end()).await);
+                let time_max = if ended.is_some() { LEASE } else { CLOSE_TIMEOUT };
+                drop(timeout(time_max, containment.end()).await);
                 drop(timeout(CLOSE_TIMEOUT, write(&caller, Op::end_session(session))).await);
             }
             drop(containment);

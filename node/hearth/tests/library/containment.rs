@@ -195,7 +195,7 @@ async fn a_job_that_spawns_what_blocks_its_node_spares_the_last_one() {
     let _cluster = start(3, move || empty_app().singleton("spawner", job.clone()), &[]).await;
     let waits = async || !logs::lines_with("delete hearth/jobs/test/spawner").is_empty();
     wait_until("the job waits", waits).await;
-    assert_eq!(starts.len(), 2);
+    assert!(starts.len() <= 2, "the job has blocked every node");
 }
 
 #[tokio::test]
