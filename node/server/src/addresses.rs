@@ -1,7 +1,7 @@
 //! Parsers for names and addresses in the configuration, on the command line and in requests, and
 //! the trusted origins, hosts and proxies.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use axum::http::uri::Authority;
 use ipnet::IpNet;
@@ -22,6 +22,15 @@ pub struct TrustConfig {
     pub proxies: Vec<IpNet>,
     /// Whether an anonymous client has the application's roles while the cluster has no credentials.
     pub has_open_roles: bool,
+}
+
+/// Returns the part of `client` that identifies it for a limit. An IPv6 host chooses the last 64 bits
+/// itself (RFC 4291, section 2.5.1).
+pub(crate) fn client_network(client: IpAddr) -> IpAddr {
+    match client.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
+        address @ IpAddr::V4(_) => address,
+    }
 }
 
 /// Validates a name: 1 to 64 letters, digits, dots, dashes or underscores, which is safe in lists,

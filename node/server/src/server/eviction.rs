@@ -3,13 +3,14 @@
 //! A fixed limit for each address would also limit a proxy, which the node may not know of.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::addresses::client_network;
 use crate::server::application::Activity;
 
 /// Time in which a new connection can send its first request undisturbed.
@@ -31,7 +32,7 @@ pub(super) struct Registration<'a> {
 
 impl OpenConnections {
     pub(super) fn insert(&self, client: IpAddr, activity: &Arc<Activity>) -> Registration<'_> {
-        let network = network(client);
+        let network = client_network(client);
         let position = (Instant::now(), Arc::as_ptr(activity).addr());
         self.0.lock().entry(network).or_default().insert(position, Arc::clone(activity));
         Registration { connections: self, network, position }
@@ -58,13 +59,5 @@ impl Drop for Registration<'_> {
         if connections.is_empty() {
             networks.remove(&self.network);
         }
-    }
-}
-
-/// One IPv6 client usually has a whole /64.
-fn network(client: IpAddr) -> IpAddr {
-    match client.to_canonical() {
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
-        address => address,
     }
 }

@@ -3,12 +3,13 @@
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::addresses::client_network;
 use crate::request::problem::{Code, Problem};
 
 /// Maximum number of wrong secrets for one name from one address within [`PERIOD`].
@@ -29,12 +30,7 @@ pub(super) struct FailureLimiter {
 
 impl FailureLimiter {
     fn key(&self, (name, address): Claim<'_>) -> u64 {
-        let network = match address.to_canonical() {
-            // Hosts choose the last 64 bits themselves (RFC 4291, section 2.5.1).
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64).into(),
-            address @ IpAddr::V4(_) => address,
-        };
-        self.hasher.hash_one((name, network))
+        self.hasher.hash_one((name, client_network(address)))
     }
 
     pub(super) fn is_limited(&self, claim: Claim<'_>) -> bool {
