@@ -16,6 +16,7 @@
 //! A crash counts against all jobs of its node. To tell them apart, those that have had two start one
 //! at a time, each with a *trial* period.
 
+use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
@@ -46,6 +47,7 @@ const CRASHES_BEFORE_TRIAL: usize = 2;
 /// A job is set aside after this many crashes in a trial, or in all.
 const FAILED_TRIALS_MAX: usize = 2;
 const CRASHES_MAX: usize = 8;
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The error of a job that must not start yet. The reason has been logged.
 #[derive(Debug, thiserror::Error)]
@@ -187,23 +189,28 @@ impl<'a> Containment<'a> {
         Ok(is_after_crash)
     }
 
-    /// Ends the trial of a running job, and later forgets its crashes. Returns only an error.
-    pub(super) async fn supervise(&mut self) -> anyhow::Error {
-        let recover = async {
-            sleep(TRIAL_TIME).await;
-            self.update(|record| record.running.iter_mut().for_each(|it| it.is_on_trial = false))
-                .await?;
-            self.trial = None;
-            sleep(RECOVERY_TIME - TRIAL_TIME).await;
-            self.update(|record| {
-                record.crashes.clear();
-                record.has_left_blocked_node = false;
-            })
-            .await
-        };
-        match recover.await {
-            Ok(()) => std::future::pending().await,
-            Err(error) => error,
+    /// Ends the trial of a running job, and later forgets its crashes.
+    pub(super) async fn supervise(&mut self) -> Infallible {
+        sleep(TRIAL_TIME).await;
+        self.update_eventually(|record| {
+            record.running.iter_mut().for_each(|instance| instance.is_on_trial = false);
+        })
+        .await;
+        self.trial = None;
+        sleep(RECOVERY_TIME - TRIAL_TIME).await;
+        self.update_eventually(|record| {
+            record.crashes.clear();
+            record.has_left_blocked_node = false;
+        })
+        .await;
+        std::future::pending().await
+    }
+
+    /// A failure, as on an overloaded node, is no reason to stop the job.
+    async fn update_eventually(&self, change: fn(&mut JobRecord)) {
+        while let Err(error) = self.update(change).await {
+            tracing::warn!(job = self.lock, %error, "cannot update the record of the job; retrying");
+            sleep(RETRY_DELAY).await;
         }
     }
 

@@ -39,7 +39,7 @@ const OTHER_APPLICATION: &str = "the cluster has the name of another application
 
 type Start = dyn Fn(JobStart) -> BoxFuture<'static, hearth_store::Result<()>> + Send + Sync;
 
-/// What a job is given when it starts.
+/// The arguments with which a job starts.
 pub(crate) struct JobStart {
     /// Fenced by the job's lock.
     pub(crate) store: hearth_store::Store,
@@ -150,7 +150,7 @@ impl Singleton {
             task.spawn_on(run, &node.application_runtime);
             let failure = tokio::select! {
                 ended = wait_for_end(&mut task, store, &fence) => ended?,
-                error = containment.supervise() => return Err(error),
+                never = containment.supervise() => match never {},
             };
             let Some(failure) = failure else {
                 containment.end().await?;

@@ -237,7 +237,9 @@ async fn after_a_crash_no_queue_starts_a_job_even_on_a_full_store() {
     let store = cluster.store((crashed + 1) % 3);
     store.delete(rows.key("first")).await.unwrap();
     store.transact(async |tx| -> Result<_> { Ok(_ = tx.enqueue(JOBS, &())) }).await.unwrap();
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    let survivor = api(&cluster, (crashed + 1) % 3);
+    let is_overdue = async || survivor.metric("hearth_queue_overdue_seconds").await.unwrap() >= 1;
+    wait_until("the job is overdue", is_overdue).await;
     assert!(attempts.is_empty());
     cluster.restart(crashed).await.unwrap();
     within_timeout(attempts.recv()).await;
