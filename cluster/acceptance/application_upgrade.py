@@ -27,10 +27,8 @@ class Instance(Node):
     """A node and its clients, which pause while it restarts, as behind a load balancer."""
 
     def deploy(self, program):
-        # 0.4.0 serves the routes on the address of the API.
-        has_listener = "--app-listen" in run(program, "--help")
-        self.app = self.sandbox.address() if has_listener else self.http
-        self.start(*[f"--app-listen={self.app}"] * has_listener, hearthd=program)
+        self.app = self.sandbox.address()
+        self.start(f"--app-listen={self.app}", hearthd=program)
 
     def send(self, status, method, path, form=None):
         with contextlib.closing(http.client.HTTPConnection(self.app, timeout=TIMEOUT_SECONDS)) as app:

@@ -71,7 +71,7 @@ pub use hearth_state::command::accounts::{
 pub use hearth_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
 pub use hearth_state::command::index::IndexViolation;
 pub use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use hearth_state::command::level::{LEVEL_10, index_level};
+pub use hearth_state::command::level::index_level;
 pub use hearth_state::command::nesting::TXN_DEPTH_MAX;
 pub use hearth_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,

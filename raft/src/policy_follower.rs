@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use crate::membership::application::Application;
 use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
-use crate::transport::rpc::link::{CallError, Link};
+use crate::transport::rpc::link::Link;
 use crate::transport::rpc::message::{PolicyV1, RequestV1, ResponseV1};
 use crate::transport::socket::tls::PeerSecurity;
 
@@ -207,10 +207,6 @@ impl Poller {
             Ok(ResponseV1::Policy(_)) => Err(format!("{address}: {OTHER_CLUSTER}")),
             Ok(ResponseV1::Failed(reason)) => Err(format!("{address}: {reason}")),
             Ok(_) => Err(format!("{address}: unexpected response")),
-            Err(CallError::UnsupportedByPeer(_)) => Err(format!(
-                "{address}: the member runs 0.4.0, which cannot send the policy. Upgrade \
-                 the members"
-            )),
             Err(error) => Err(error.to_string()),
         }
     }

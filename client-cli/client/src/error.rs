@@ -13,9 +13,6 @@ use serde_json::{Map, Value};
 use crate::endpoint::Endpoint;
 use crate::idempotency::IdempotencyKey;
 
-/// The end of the error with which release 0.4.0 rejects a long transaction.
-pub(crate) const OLD_TXN_LIMIT: &str = "entries; the limit is 128";
-
 type Source = Box<dyn std::error::Error + Send + Sync>;
 
 /// An error from a client call. Its message is complete without its source.
@@ -233,8 +230,6 @@ impl Problem {
     /// or on the principal.
     pub(crate) fn is_definitive(&self) -> bool {
         match self.status {
-            // A later release may have applied a transaction that is too long for 0.4.0.
-            413 if self.detail.ends_with(OLD_TXN_LIMIT) => false,
             400 | 412 | 413 | 414 | 415 | 422 | 431 => true,
             // Other conflicts depend on the current cluster membership.
             404 | 409 => [

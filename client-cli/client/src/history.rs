@@ -1,4 +1,4 @@
-//! The history of keys, and its times: `/v1/history`. Requires nodes later than 0.4.0.
+//! The history of keys, and its times: `/v1/history`.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

@@ -9,7 +9,7 @@ use hyper::Method;
 use serde::Serialize;
 
 use crate::client::{Call, Client};
-use crate::error::{Code, Error};
+use crate::error::Error;
 use crate::list::{ListOptions, Page};
 use crate::path::resource_path;
 use crate::retry::RequestKind;
@@ -25,7 +25,7 @@ struct IndexQuery<'a> {
 impl Client {
     /// Returns the indexes of the tables that this client may read.
     pub async fn indexes(&self) -> Result<Vec<IndexInfo>, Error> {
-        let list: IndexList = self.read(INDEXES).await.map_err(explain_missing_route)?;
+        let list: IndexList = self.read(INDEXES).await?;
         Ok(list.items)
     }
 
@@ -37,14 +37,14 @@ impl Client {
     pub async fn create_index(&self, index: impl Display) -> Result<(), Error> {
         let call = Call::write(Method::PUT, index_path(index)?, None);
         let call = Call { kind: RequestKind::IdempotentWrite, ..call };
-        self.call(call).await.map(drop).map_err(explain_missing_route)
+        self.call(call).await.map(drop)
     }
 
     /// Drops an index, and keeps its rows. Requires the admin role. Fails with `not_found` if the
     /// index does not exist. A running application that declares it builds it again.
     pub async fn drop_index(&self, index: impl Display) -> Result<(), Error> {
         let call = Call::write(Method::DELETE, index_path(index)?, None);
-        self.call(call).await.map(drop).map_err(explain_missing_route)
+        self.call(call).await.map(drop)
     }
 
     /// Returns a page of positions, or fails with `precondition_failed` unless `conditions` hold at
@@ -57,26 +57,11 @@ impl Client {
     ) -> Result<Page, Error> {
         let call = Call::get(RequestKind::Read, list.path(&index_path(index)?));
         let call = Call { method: Method::POST, ..call }.json(&IndexQuery { r#if: conditions })?;
-        let page: KeyPage<'_> = self.call(call).await.map_err(explain_missing_route)?.json()?;
+        let page: KeyPage<'_> = self.call(call).await?.json()?;
         Ok(page.into())
     }
 }
 
 fn index_path(index: impl Display) -> Result<String, Error> {
     resource_path(INDEXES, "index", &index.to_string())
-}
-
-/// Replaces the `not_found` of release 0.4.0, which a handler would pass on as a missing resource.
-fn explain_missing_route(mut error: Error) -> Error {
-    if let Error::Api(problem) = &mut error
-        && problem.has_code(Code::NotFound)
-        && problem.detail.starts_with("no endpoint at /v1/indexes")
-    {
-        let code = Code::IndexUnavailable;
-        (problem.code, problem.title) = (code.as_str().into(), code.title().into());
-        problem.detail = "a node is too old for indexes. Upgrade every member, then run hearth \
-            cluster upgrade --commit"
-            .into();
-    }
-    error
 }

@@ -141,7 +141,7 @@ impl HistoryCheck {
         let Ok(entries) = entries.await else { return false };
         let request = RequestV1::CompareLog(LogSampleV1 { committed, entries });
         match self.call(leader, &request).await {
-            Ok(ResponseV1::CompareLog(None)) | Err(CallError::UnsupportedByPeer(_)) => {
+            Ok(ResponseV1::CompareLog(None)) => {
                 *self.progress.lock() = Progress { verified: process, unverified: None };
                 return true;
             }

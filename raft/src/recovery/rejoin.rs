@@ -33,8 +33,7 @@ use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage;
 
-/// Timeout for finding a leader with a quorum. With one of release 0.4.0, it includes the time to
-/// rule out that the old member is only paused.
+/// Timeout for finding a leader with a quorum.
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for asking the cluster whether this node was removed. Without a response, the node
 /// assumes that it is still a member.

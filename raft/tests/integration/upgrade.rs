@@ -41,7 +41,7 @@ fn set_identity_level(dir: &Path, feature_level: u16) {
     DataDir::lock(dir).unwrap().write_identity(&identity).unwrap();
 }
 
-/// Appends the entry with which release 0.4.0 raises the level, but not its commit index.
+/// Appends the entry with which the previous release raises the level, but not its commit index.
 async fn append_upgrade(dir: &Path) {
     let stored = stored_membership(&dir.join("state")).unwrap();
     let raised = stored.nodes().map(|(id, it)| (*id, Member { level: LEVEL_OLDEST, ..it.clone() }));
@@ -68,8 +68,11 @@ async fn assert_refused_unchanged(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_directory_is_refused_even_if_damaged() {
-    for dir in ["0.2.0", "0.3.0"].map(unpack) {
+    for dir in ["0.2.0", "0.3.0", "0.4.0"].map(unpack) {
         assert_refused_unchanged(dir.path()).await;
+    }
+    // A later identity does not show the level. Such a node stops once a leader has told it.
+    for dir in ["0.2.0", "0.3.0"].map(unpack) {
         fs::write(dir.path().join("state/manifest"), "damaged").unwrap();
         assert_refused_unchanged(dir.path()).await;
     }
@@ -84,7 +87,7 @@ async fn uncommitted_upgrade_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_files_are_read_once_the_log_has_the_upgrade() {
-    for dir in ["0.2.0", "0.3.0"].map(unpack) {
+    for dir in ["0.2.0", "0.3.0", "0.4.0"].map(unpack) {
         append_upgrade(dir.path()).await;
         // The second start finds the level in the checkpoint.
         for _ in 0..2 {
@@ -102,7 +105,7 @@ async fn older_files_are_read_once_the_log_has_the_upgrade() {
 
 #[test]
 fn joined_node_of_the_previous_release_is_accepted_even_if_damaged_or_empty() {
-    let temp = unpack("0.4.0");
+    let temp = unpack("0.5.0");
     let dir = temp.path();
     set_identity_level(dir, 7);
     check_level(dir).expect("intact");
@@ -126,11 +129,11 @@ fn joined_node_of_the_previous_release_is_accepted_even_if_damaged_or_empty() {
 /// A node that joined with this release opens its directory amid old entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_stops_without_serving_if_its_cluster_is_too_old() {
-    let dir = unpack("0.3.0");
+    let dir = unpack("0.4.0");
     set_identity_level(dir.path(), LEVEL_OLDEST);
     let store = open(dir.path()).await.unwrap();
     let reason = timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
-    assert!(reason.contains("feature level 8") && reason.contains(ADVICE), "{reason}");
+    assert!(reason.contains("feature level 9") && reason.contains(ADVICE), "{reason}");
     assert!(!store.is_policy_known());
     close(store).await;
 }

@@ -8,13 +8,14 @@ use futures_util::future::BoxFuture;
 use hearth_api::encoding::Base64;
 use hearth_store::backend::{
     self, Attempt, CONTENT_TYPE, Commit, Expiry, Operation, Page, PageRequest, Progress,
+    SequencedKey,
 };
 use tokio::task::JoinSet;
 
 use super::queue::Turn;
-use super::read_set::{has_revision, is_unchanged};
+use super::read_set::{detect_imports, has_revision, is_unchanged};
 use super::snapshot::Snapshot;
-use super::{Code, Error, RemoteStore, Result, to_range};
+use super::{Code, Error, RemoteStore, Result, parse_key, to_range};
 use crate::txn::{Op, Txn};
 
 struct RemoteAttempt {
@@ -66,7 +67,11 @@ impl Attempt for RemoteAttempt {
                 return Ok(false);
             }
             let revision = self.snapshot.revision().await;
-            super::commit::send(client, self.to_txn(commit, revision), revision).await
+            let mut txn = self.to_txn(commit, revision);
+            detect_imports(&mut txn.conditions, revision);
+            let sequenced = SequencedKey::acquire();
+            let idempotency_key = parse_key(sequenced.as_str())?;
+            Ok(client.txn(&txn, Some(&idempotency_key)).await?.succeeded)
         })
     }
 }

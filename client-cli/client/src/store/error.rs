@@ -1,38 +1,14 @@
 //! Converts the errors of the client to those of the store.
 
 use super::{Code, Error, Outcome};
-use crate::error::{Error as ClientError, OLD_TXN_LIMIT, Problem};
-
-const UPGRADE_COMMAND: &str = "hearth cluster upgrade --commit";
-
-/// Returns whether a request of the store was rejected by release 0.4.0, or by its feature level.
-/// That release has no error code for this, but its texts no longer change.
-pub(super) fn needs_upgrade(problem: &Problem) -> bool {
-    const TEXTS: [&str; 6] = [
-        "unknown field",
-        "unknown variant",
-        "unknown parameter",
-        "prefix: cannot be combined",
-        "Upgrade every member",
-        OLD_TXN_LIMIT,
-    ];
-    matches!(problem.status, 400 | 413)
-        && problem.index.is_none()
-        && TEXTS.iter().any(|text| problem.detail.contains(text))
-}
+use crate::error::Error as ClientError;
 
 impl From<ClientError> for Error {
     fn from(error: ClientError) -> Self {
         let code = match &error {
             ClientError::Api(problem) => {
                 let code = Code::ALL.iter().copied().find(|code| problem.has_code(*code));
-                let mut detail = problem.detail.clone();
-                if needs_upgrade(problem) && !detail.contains(UPGRADE_COMMAND) {
-                    detail = format!(
-                        "a node is too old for this request ({detail}). Upgrade every member, then \
-                         run {UPGRADE_COMMAND}"
-                    );
-                }
+                let detail = problem.detail.clone();
                 let error = Self::new(code.unwrap_or(Code::Internal), detail).with_outcome(
                     problem.outcome,
                     problem.retryable && problem.outcome == Outcome::NotApplied,

@@ -15,7 +15,6 @@
 //! ```
 
 mod attempt;
-mod commit;
 mod error;
 pub(crate) mod queue;
 mod read_set;
@@ -61,9 +60,6 @@ impl Client {
     /// An index can be read only at the current revision. Its query therefore restarts the closure
     /// if an earlier read has changed, even if the closure writes nothing. After 1,000 reads of
     /// pages and missing keys, any write to the index's table restarts it instead.
-    ///
-    /// Until an upgrade from 0.4.0 is committed, a transaction of several keys keeps a TTL by setting
-    /// the remaining time again, which delays the expiry by the duration of the commit.
     pub fn store(&self) -> Store {
         Store::new(Arc::new(RemoteStore(self.clone())))
     }
@@ -214,7 +210,7 @@ fn parse_key(key: &str) -> Result<IdempotencyKey> {
         .map_err(|error| Error::new(Code::InvalidRequest, error.to_string()))
 }
 
-/// Uses either a prefix or bounds where possible, because release 0.4.0 rejects the combination.
+/// Uses either a prefix or bounds where possible, which shortens the request.
 fn to_range(KeyRange { prefix, start, end, .. }: KeyRange) -> txn::Range {
     if start == prefix && end.is_none() && !prefix.is_empty() {
         return txn::Range { prefix: Some(prefix), ..txn::Range::default() };

@@ -1,11 +1,10 @@
 use std::time::Instant;
 
 use futures_util::FutureExt;
-use hearth_store::backend::{Commit, Operation};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::mock_server::{MockServer, Reply, json, rejection, text_reply};
+use crate::mock_server::{MockServer, Reply, json, rejection};
 
 fn progress(conflicts: u32) -> Progress {
     Progress {
@@ -23,12 +22,6 @@ async fn begin(client: Client) -> Box<dyn Attempt> {
 
 fn missing() -> Reply {
     rejection(404, "key_not_found").with_header("hearth-revision: 7")
-}
-
-fn unknown_field() -> Reply {
-    let body = json!({"title": "Invalid body", "status": 400, "code": "invalid_body",
-        "detail": "unknown field", "retryable": false, "outcome": "not_applied"});
-    text_reply(400, "application/problem+json", &body.to_string())
 }
 
 #[test]
@@ -68,48 +61,6 @@ async fn a_read_checks_the_fence() {
         assert_eq!(attempt.get("a").await.err().map(|it| it.code()), expected);
         assert_eq!(server.request_lines()[1], "GET /v1/locks/a%20b");
     }
-}
-
-#[tokio::test]
-async fn keeps_a_ttl_on_the_previous_release() {
-    let expiring = json("1").with_header("etag: \"3\"").with_header("hearth-expires-in: 900ms");
-    let committed = json(r#"{"succeeded":true,"revision":8,"results":[]}"#);
-    let server = MockServer::start(vec![missing(), unknown_field(), expiring, committed]).await;
-    let attempt = begin(server.client()).await;
-    attempt.get("a").await.unwrap();
-    let put =
-        |key: &str| Operation::Put { key: key.into(), value: "1".into(), expiry: Expiry::Keep };
-    let (keys, operations) = (vec![("a".into(), None)], vec![put("a"), put("b")]);
-    assert!(attempt.commit(Commit { keys, operations, ..Commit::default() }).await.unwrap());
-
-    let sent: Value = serde_json::from_slice(&server.requests()[3].body).unwrap();
-    assert_eq!(sent["if"], json!([{"key": "a", "revision": 0}, {"key": "b", "revision": 3}]));
-    assert_eq!(sent["then"][1]["ttl"], "900ms");
-    assert!(!sent.to_string().contains("keep_expiry"));
-    let mut keys = server.header_values("idempotency-key");
-    keys.retain(|key| key.starts_with('~'));
-    assert_eq!(keys[0], keys[1]);
-}
-
-#[tokio::test]
-async fn keeps_the_exact_expiry_of_a_single_key_on_the_previous_release() {
-    let server =
-        MockServer::start(vec![unknown_field(), rejection(412, "precondition_failed")]).await;
-    let put = Operation::Put { key: "a".into(), value: "1".into(), expiry: Expiry::Keep };
-    let commit =
-        Commit { keys: vec![("a".into(), Some(3))], operations: vec![put], ..Commit::default() };
-    assert!(!begin(server.client()).await.commit(commit).await.unwrap());
-    assert_eq!(server.request_lines()[1], "PUT /v1/kv/a?keep_expiry=true");
-    assert_eq!(server.header_values("if-match").last().unwrap(), "\"3\"");
-}
-
-#[tokio::test]
-async fn a_range_on_the_previous_release_names_the_upgrade() {
-    let server = MockServer::start(vec![unknown_field()]).await;
-    let ranges =
-        vec![(KeyRange { index: None, prefix: "a".into(), start: "a".into(), end: None }, 0)];
-    let result = begin(server.client()).await.commit(Commit { ranges, ..Commit::default() }).await;
-    assert!(result.unwrap_err().to_string().ends_with("hearth cluster upgrade --commit"));
 }
 
 #[tokio::test]
@@ -191,13 +142,4 @@ fn only_existing_keys_are_validated_after_the_page() {
         );
         assert_eq!(requests.map(|it| it.iter().map(Vec::len).collect()), expected);
     }
-}
-
-#[tokio::test]
-async fn an_index_on_the_previous_release_names_the_upgrade() {
-    let body = r#"{"code":"not_found","detail":"no endpoint at /v1/indexes/t%2F%3Aby%3Aa"}"#;
-    let server = MockServer::start(vec![text_reply(404, "application/problem+json", body)]).await;
-    let error = begin(server.client()).await.list(index_query()).await.unwrap_err();
-    assert_eq!(error.code(), Code::IndexUnavailable);
-    assert!(error.to_string().ends_with("hearth cluster upgrade --commit"));
 }

@@ -163,8 +163,7 @@ impl Watch {
     }
 
     /// Like [`Watch::next_event`], but returns `None` once all events up to `revision` have been
-    /// returned. The last events may be later ones. A node of release 0.4.0 reveals the end only
-    /// with its next heartbeat.
+    /// returned. The last events may be later ones.
     pub async fn next_event_through(&mut self, revision: u64) -> Result<Option<Event>, Error> {
         while !stream::completes(self.last_event_id(), revision) {
             if let Some(stream) = &mut self.stream {

@@ -64,7 +64,7 @@ fn dev_status() -> Reply {
 }
 
 const THREE: [&str; 3] = ["n1 voter", "n2 voter", "n3 voter"];
-const LEVELS: [Option<u16>; 3] = [Some(10); 3];
+const LEVELS: [Option<u16>; 3] = [Some(11); 3];
 
 /// Command lines, each with its scripted responses.
 type Cases = Vec<(&'static str, Vec<Reply>)>;
@@ -116,7 +116,7 @@ fn role_and_upgrade_cases() -> Cases {
     let upgraded = change_reply("upgrade", &THREE, &THREE);
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
     let latest =
-        rejection("pointless_change", "the cluster is already at the latest feature level, 10");
+        rejection("pointless_change", "the cluster is already at the latest feature level, 11");
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -136,12 +136,12 @@ fn role_and_upgrade_cases() -> Cases {
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
-        ("upgrade", vec![status_reply(9, &LEVELS, "host"), upgraded.clone()]),
-        ("upgrade", vec![status_reply(9, &[Some(10), Some(9), None], "host"), outdated]),
-        ("upgrade -o json", vec![status_reply(10, &[Some(10)], "host"), latest.clone()]),
-        ("upgrade --commit --yes", vec![status_reply(9, &LEVELS, "host"), upgraded]),
-        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host"), latest]),
-        ("upgrade --commit --yes", vec![status_reply(8, &[Some(9)], "host")]),
+        ("upgrade", vec![status_reply(10, &LEVELS, "host"), upgraded.clone()]),
+        ("upgrade", vec![status_reply(10, &[Some(11), Some(10), None], "host"), outdated]),
+        ("upgrade -o json", vec![status_reply(11, &[Some(11)], "host"), latest.clone()]),
+        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host"), upgraded]),
+        ("upgrade --commit --yes", vec![status_reply(11, &LEVELS, "host"), latest]),
+        ("upgrade --commit --yes", vec![status_reply(9, &[Some(10)], "host")]),
     ]
 }
 

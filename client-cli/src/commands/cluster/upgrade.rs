@@ -13,8 +13,8 @@ use crate::support::output::{Format, Output};
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE_RISK: &str = "no-downgrade";
 /// The feature level of the previous release, and its version.
-const LEVEL_OLDEST: u16 = 9;
-const PREVIOUS_RELEASE: &str = "0.4.0";
+const LEVEL_OLDEST: u16 = 10;
+const PREVIOUS_RELEASE: &str = "0.5.0";
 
 /// Shows whether the cluster's feature level can be raised, and raises it with --commit.
 #[derive(Debug, clap::Args)]

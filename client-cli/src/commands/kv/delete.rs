@@ -137,7 +137,7 @@ async fn require_undoable(
              could not be undone. Save a copy with `hearth kv export`, then pass --no-undo",
             format_key_count(history.keys)
         ))),
-        // Release 0.4.0 lacks the route, and a user may have only write permission.
+        // A proxy may not offer the route, and a user may have only write permission.
         Err(error) if error.has_code(Code::NotFound) || error.has_code(Code::Forbidden) => {
             output.note(&format!("cannot check whether this delete can be undone: {error}"));
             Ok(false)

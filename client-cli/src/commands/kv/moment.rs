@@ -76,7 +76,7 @@ impl Moment {
         output.note(&match &result {
             Ok(revision) => format!("{meaning}, revision {revision}"),
             Err(error) if error.has_code(Code::InvalidParameter) => {
-                format!("{meaning}. It must be in the past, and the nodes newer than 0.4.0")
+                format!("{meaning}. It must be in the past")
             }
             Err(_) => meaning,
         });

@@ -17,7 +17,7 @@ use hearth_node::request::caller::Caller;
 use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::node_state::NodeState;
 use hearth_raft::{
-    CommittedWrite, Fence, KeyRange, LEVEL_10, Op, RaftStore, Reply, WriteContext, lock_entry_key,
+    CommittedWrite, Fence, KeyRange, Op, RaftStore, Reply, WriteContext, lock_entry_key,
 };
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -149,7 +149,7 @@ impl Singleton {
             let run = tracker.track(async move { start(arguments).await });
             task.spawn_on(run, &node.application_runtime);
             let failure = tokio::select! {
-                ended = wait_for_end(&mut task, store, &fence) => ended?,
+                ended = wait_for_end(&mut task) => ended,
                 never = containment.supervise() => match never {},
             };
             let Some(failure) = failure else {
@@ -174,53 +174,31 @@ impl Singleton {
     ) -> anyhow::Result<Fence> {
         let (lock, value) = (self.lock.clone(), caller.node.name.clone().into());
         let op = Op::AcquireLock { lock: lock.clone(), session, permits: 1, value, wait: true };
-        // A request from before level 10 is repeated, because it has not evicted the lock's clients.
-        let evicts = || store.unchecked_view().feature_level() >= LEVEL_10;
+        let written = write(caller, op).await?;
+        let Reply::Lock { token, .. } = written.reply else {
+            bail!("cannot queue for the lock: {:?}", written.reply);
+        };
+        store.wait_for_revision(written.revision).await?;
         loop {
-            let has_evicted = evicts();
-            let written = write(caller, op.clone()).await?;
-            let Reply::Lock { token, .. } = written.reply else {
-                bail!("cannot queue for the lock: {:?}", written.reply);
-            };
-            store.wait_for_revision(written.revision).await?;
-            while has_evicted || !evicts() {
-                let mut entry =
-                    store.watch(KeyRange::single(lock_entry_key(&lock, token)), None).await?;
-                if store
-                    .unchecked_view()
-                    .holds_lock(&lock, token)
-                    .context("the wait was cancelled")?
-                {
-                    return Ok(Fence { lock, token });
-                }
-                tokio::select! {
-                    _ = entry.changed() => {}
-                    () = sleep(RENEWAL_INTERVAL), if !has_evicted => {}
-                }
+            let key = KeyRange::single(lock_entry_key(&lock, token));
+            let mut entry = store.watch(key, None).await?;
+            let is_held = store.unchecked_view().holds_lock(&lock, token);
+            if is_held.context("the wait was cancelled")? {
+                return Ok(Fence { lock, token });
             }
+            entry.changed().await;
         }
     }
 }
 
-/// Waits until the job returns. Fails if it loses its lock.
-async fn wait_for_end(
-    task: &mut JoinSet<hearth_store::Result<()>>,
-    store: &RaftStore,
-    fence: &Fence,
-) -> anyhow::Result<Option<JobFailure>> {
-    loop {
-        match timeout(RENEWAL_INTERVAL, task.join_next()).await {
-            Ok(Some(Ok(Err(error)))) => return Ok(Some(JobFailure(error.to_string()))),
-            // The application's runtime has ended, and the node's is next.
-            Ok(Some(Err(error))) if error.is_cancelled() => std::future::pending().await,
-            Ok(Some(Err(panic))) => return Ok(Some(JobFailure(panic.to_string()))),
-            Ok(Some(Ok(Ok(()))) | None) => return Ok(None),
-            // Below level 10, a client can release the lock.
-            Err(_) => ensure!(
-                store.unchecked_view().holds_lock(&fence.lock, fence.token).is_some(),
-                "its lock was released"
-            ),
-        }
+/// Waits until the job returns, and returns its failure, if any.
+async fn wait_for_end(task: &mut JoinSet<hearth_store::Result<()>>) -> Option<JobFailure> {
+    match task.join_next().await {
+        Some(Ok(Err(error))) => Some(JobFailure(error.to_string())),
+        // The application's runtime has ended, and the node's is next.
+        Some(Err(error)) if error.is_cancelled() => std::future::pending().await,
+        Some(Err(panic)) => Some(JobFailure(panic.to_string())),
+        Some(Ok(Ok(()))) | None => None,
     }
 }
 

@@ -22,14 +22,14 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearth_monitoring::metrics::counter_vec;
 use hearth_node::request::node_state::NodeState;
-use hearth_raft::{LEVEL_10, RaftStore};
+use hearth_raft::RaftStore;
 use hearth_store::Queue;
 use hearth_store::queue::QueueOptions;
 use hearth_store::queue::layout::PREFIX;
 use prometheus::{IntCounterVec, Registry};
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::app::App;
 use crate::singleton::Singleton;
@@ -37,7 +37,6 @@ use crate::worker::dispatcher::Dispatcher;
 use crate::worker::job::Job;
 
 const CONCURRENCY_MAX: usize = 1024;
-const LEVEL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Decodes a payload, and calls the application's function.
 type Handler =
@@ -159,10 +158,6 @@ impl Worker {
         mut stopped: watch::Receiver<bool>,
     ) {
         let (queue, lock, worker) = (self.declaration.queue.name, self.lock(), Arc::new(self));
-        tokio::select! {
-            () = wait_for_level(&raft, queue) => {}
-            _ = stopped.wait_for(|stopped| *stopped) => return,
-        }
         let shared = (Arc::clone(&worker), Arc::clone(&raft), stopped.clone());
         let weak_node = Arc::downgrade(&node);
         let start = move |start| {
@@ -188,26 +183,5 @@ impl Worker {
         };
         let singleton = Singleton { lock, start: Arc::new(start) };
         tokio::join!(singleton.run(node, raft, version, released), drain);
-    }
-}
-
-/// Waits for the feature level that protects the queue's lock.
-async fn wait_for_level(raft: &RaftStore, queue: &str) {
-    let mut is_logged = false;
-    while raft.unchecked_view().feature_level() < LEVEL_10 {
-        // A node that has not caught up does not know the level.
-        if !is_logged && let Ok(level) = raft.linearizable_view().await.map(|it| it.feature_level())
-        {
-            if level >= LEVEL_10 {
-                return;
-            }
-            tracing::warn!(
-                queue,
-                "jobs wait for feature level {LEVEL_10}, but the cluster is at level {level}. \
-                 Upgrade every member, then run hearth cluster upgrade --commit"
-            );
-            is_logged = true;
-        }
-        sleep(LEVEL_CHECK_INTERVAL).await;
     }
 }

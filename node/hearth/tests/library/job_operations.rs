@@ -1,7 +1,6 @@
 //! Singletons and queues among other clients, on a full store, and as an operator sees them.
 
 use std::path::Path;
-use std::process::Command;
 
 use axum::Router;
 use axum::routing::get;
@@ -93,30 +92,6 @@ async fn clients_see_the_jobs_but_cannot_interfere() {
     ] {
         api.wait_metric(series, |value| expected.contains(&value)).await;
     }
-}
-
-#[tokio::test]
-async fn upgrade_evicts_a_client_that_holds_the_lock_of_a_singleton() {
-    let data = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures/0.4.0/data.tar.gz");
-    let directory = tempfile::tempdir().unwrap();
-    let unpacked = Command::new("tar").args(["-xzof", data]).current_dir(&directory).status();
-    assert!(unpacked.unwrap().success());
-    let (node, api) = start_in(directory.path(), empty_app(), &[TOKENS]).await;
-    node.ready().await.unwrap();
-    api.with_token(Some(&token("3"))).acquire_lock("test/work").await;
-    node.shutdown().await.unwrap();
-
-    let (sender, mut stores) = mpsc::unbounded_channel();
-    let (node, api) = start_in(directory.path(), app(sender), &[TOKENS]).await;
-    let admin = api.with_token(Some(&token("3")));
-    let is_waiting =
-        async || admin.get_json("v1/locks/test/work").await.unwrap()["waiting"][0].is_object();
-    wait_until("the job waits", is_waiting).await;
-    let upgrade =
-        async || admin.status("POST /v1/cluster/upgrade?accept=no-downgrade").await == 200;
-    wait_until("the level is raised", upgrade).await;
-    within_timeout(stores.recv()).await.unwrap();
-    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

@@ -87,7 +87,6 @@ impl OnceHandle {
     /// - [`Code::IdempotencyFull`] if the user's share of `idempotency.bytes_max` is used up.
     /// - [`Code::ResultTooLarge`] if the result exceeds 16 KiB.
     /// - [`Code::UnexpectedValue`] if the stored result is not an `R`. `body` does not run again.
-    /// - [`Code::LevelTooLow`] until an upgrade from 0.4.0 is committed.
     pub async fn transact<R, E, F>(self, user: impl Display, body: F) -> Result<R, E>
     where
         R: Serialize + DeserializeOwned,

@@ -55,9 +55,6 @@ impl BootstrapAdmission {
     ) -> io::Result<BootstrapResponseV1> {
         let mut identity = self.identity.lock();
         let cluster_id = identity.cluster_id;
-        if identity.is_restored() && version < 13 {
-            return Ok(BootstrapResponseV1::Restored);
-        }
         let is_invited = request.cluster_id == Some(cluster_id);
         // Any node can send this request, so disclose the cluster ID only to nodes that may join.
         let disclosed_cluster_id = if is_invited { cluster_id } else { 0 };

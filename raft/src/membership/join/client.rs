@@ -161,12 +161,6 @@ impl JoinClient {
                 Err(error) => Err(error),
             };
             match response.map_err(|error| error.to_string())? {
-                // Before protocol version 13, the leader does not check the cluster ID.
-                JoinResponse::Reserved(granted) | JoinResponse::Claimed(granted)
-                    if known.is_some() && granted.cluster_id != cluster_id =>
-                {
-                    return Err(format!("{address}: {OTHER_CLUSTER}"));
-                }
                 JoinResponse::Claimed(granted) if request.reserved_id == Some(granted.id) => {
                     return Ok(Ok(self.build_identity(granted, Vec::new())));
                 }
@@ -200,19 +194,21 @@ impl JoinClient {
         let handshake = HandshakeV1::new(Channel::Bootstrap, cluster_id, 0, &self.request.name, 0);
         match single_call::call(address, &handshake, &self.registry, &RequestV1::Application).await
         {
-            Ok((ResponseV1::Application(it), _)) => {
-                let mismatch = own.check(Some(it.required_name())).err();
-                Ok(mismatch.map(|reason| JoinResponse::Rejected(ChangeError::Impossible(reason))))
-            }
+            Ok((ResponseV1::Application(other), _)) => match own.check(Some(other.required_name()))
+            {
+                Err(reason) => Ok(Some(JoinResponse::Rejected(ChangeError::Impossible(reason)))),
+                // Only a cluster at a supported level records the name.
+                Ok(()) if other.recorded.is_some() => Ok(None),
+                Ok(()) => self.check_level(address, cluster_id).await,
+            },
             Ok(_) => Ok(None),
-            Err(CallError::UnsupportedByPeer(_)) => self.check_level(address, cluster_id).await,
             Err(error) => Err(error),
         }
     }
 
     /// Keeps this node from becoming a voter of a cluster in which it would stop.
     ///
-    /// Release 0.4.0 does not tell its feature level to an empty node, but checks a caller's level
+    /// A leader does not tell its feature level to an empty node, but checks a caller's level
     /// before its ID. Claiming the ID 0, which no member has, thus reveals it and changes nothing.
     async fn check_level(
         &self,

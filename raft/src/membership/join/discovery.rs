@@ -94,9 +94,6 @@ async fn query<'a>(
     let response = single_call::call(&seed.peer, &handshake, registry, &request).await;
     let members = match response.map_err(|error| error.to_string())?.0 {
         ResponseV1::Bootstrap(BootstrapResponseV1::FormedWith { members, .. }) => members,
-        ResponseV1::Bootstrap(BootstrapResponseV1::Restored) => {
-            format!("{}={}", seed.name, seed.peer)
-        }
         ResponseV1::Bootstrap(BootstrapResponseV1::ListMismatch(members)) => {
             return Ok(MembershipReport { seed, members, is_empty: true });
         }

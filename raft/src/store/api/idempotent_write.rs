@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use hearth_state::command::Command;
 use hearth_state::command::context::WriteContext;
-use hearth_state::command::level::LEVEL_10;
 use hearth_state::command::op::{IdempotencyKey, Op};
 use hearth_state::types::write_outcome::CommittedWrite;
 
@@ -43,16 +42,6 @@ impl RaftStore {
         }
         let encode = || Command::encode_idempotent(context, op, key, window);
         self.submit(encode, Delivery::Idempotent, request_timeout.min(remaining)).await
-    }
-
-    /// Returns whether a write may have a [sequenced key](IdempotencyKey) that its caller did not
-    /// ask for. Below feature level 10, each is cached for the whole window, so they get only the
-    /// first quarter of the idempotency table.
-    pub fn can_afford_sequenced_key(&self) -> bool {
-        let (keys, bytes) = self.state.idempotency_usage();
-        self.state.feature_level() >= LEVEL_10
-            || keys < self.options.idempotency_keys_max / 4
-                && bytes < self.options.idempotency_bytes_max / 4
     }
 
     /// Returns this node's `idempotency.bytes_max`.

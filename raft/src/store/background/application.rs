@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hearth_state::command::Command;
-use hearth_state::command::level::LEVEL_10;
 use hearth_state::command::op::Op;
 use hearth_state::state::contents::State;
 use tokio::sync::watch;
@@ -50,9 +49,7 @@ impl ApplicationMonitor {
 
     /// Returns whether `state` has this node's name, or cannot have a name.
     fn is_settled(&self, state: &State) -> bool {
-        state.application() == Some(&self.own.name)
-            || state.is_discarded
-            || state.applied_index() > 0 && state.feature_level() < LEVEL_10
+        state.application() == Some(&self.own.name) || state.is_discarded
     }
 
     async fn check(&self) -> Result<(), String> {

@@ -40,7 +40,7 @@ use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::startup::storage::run_blocking;
 use crate::transport::handshake::message::{Channel, HandshakeV1};
-use crate::transport::handshake::registry::{ForeignCall, PeerRegistry};
+use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{PrecedenceV1, RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
@@ -118,22 +118,14 @@ impl ClusterPrecedence {
                 failure.send_replace(Some(error.to_string()));
             }
         };
-        tokio::join!(claim, stop, self.handle_foreign_calls(foreign_calls));
+        tokio::join!(claim, stop, self.count_foreign_calls(foreign_calls));
     }
 
-    async fn handle_foreign_calls(&self, counter: IntCounter) {
+    async fn count_foreign_calls(&self, counter: IntCounter) {
         let mut calls = self.registry.foreign_call.subscribe();
         while calls.changed().await.is_ok() {
-            let call = calls.borrow_and_update().clone();
-            if let Some(ForeignCall { caller, handshake, is_authenticated: true }) = call {
+            if calls.borrow_and_update().as_ref().is_some_and(|call| call.is_authenticated) {
                 counter.inc();
-                // An earlier release sends no claims, and its handshake has no member name.
-                let own = &self.identity;
-                if handshake.negotiated_version() < 13
-                    && (handshake.to == own.node_id || own.is_restored())
-                {
-                    self.handle_claim(&caller, handshake.cluster_id, &own.name);
-                }
             }
         }
     }
@@ -152,7 +144,7 @@ impl ClusterPrecedence {
             let address = addresses.get(id).filter(|_| is_member && !member.reserved)?;
             match self.claim(address, &member.name, timeout).await {
                 Ok(PrecedenceV1::Yields) => None,
-                Ok(_) | Err(CallError::UnsupportedByPeer(_)) => Some(member),
+                Ok(_) => Some(member),
                 // Another claim may have stopped the node.
                 Err(_) => None,
             }

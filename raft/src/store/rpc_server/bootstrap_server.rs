@@ -44,8 +44,7 @@ impl RpcServer {
             }
             RequestV1::Join(join) => {
                 let deadline = Instant::now() + JOIN_TIMEOUT;
-                let response = self.membership.handle_join(own_id, join, deadline).await;
-                ResponseV1::Join(response.for_version(handshake.negotiated_version()))
+                ResponseV1::Join(self.membership.handle_join(own_id, join, deadline).await)
             }
             RequestV1::Policy { .. } => return self.serve_policy(frame, reader, writer).await,
             RequestV1::Application if is_foreign => ResponseV1::Failed(OTHER_CLUSTER.to_owned()),

@@ -24,7 +24,7 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// The protocol version of release 0.2.0. Lower ones belonged to unreleased builds.
 const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
-pub(crate) const PROTOCOL_VERSION_MIN: u16 = 12;
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 13;
 /// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=14;
 
@@ -344,14 +344,14 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 12, supported_max: 14 });
+        let unsupported = Rejected(Version { supported_min: 13, supported_max: 14 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
             (append(7, "n1", 2), Accepted { version: 14 }),
-            (versions(10, 12), Accepted { version: 12 }),
+            (versions(10, 13), Accepted { version: 13 }),
             (versions(10, 15), Accepted { version: 14 }),
-            (versions(10, 11), unsupported.clone()),
+            (versions(10, 12), unsupported.clone()),
             (versions(15, 15), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
@@ -386,6 +386,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
+        let handshake = HandshakeV1 { version_min: 12, ..handshake };
         let mut expected = b"\x01HEARTHPR\x0c\0\x0e\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");

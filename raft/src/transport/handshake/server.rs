@@ -127,7 +127,6 @@ pub(crate) async fn accept_handshake(
             if is_foreign && handshake.to != 0 {
                 registry.foreign_call.send_replace(Some(ForeignCall {
                     caller: format!("{} ({})", handshake.from_name, address.ip()),
-                    handshake: handshake.clone(),
                     is_authenticated: registry.is_authenticated(&proof),
                 }));
             }

@@ -24,10 +24,10 @@ pub const LEVEL_11: u16 = 11;
 
 /// The oldest level at which this build serves, which is that of the previous release. A log may
 /// begin at a lower level, so the state machine still applies the entries of every level.
-pub const LEVEL_OLDEST: u16 = LEVEL_9;
+pub const LEVEL_OLDEST: u16 = LEVEL_10;
 
 /// The steps that raise a cluster to [`LEVEL_OLDEST`].
-pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.4.0, one release at a time, and \
+pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.5.0, one release at a time, and \
     run `hearth cluster upgrade --commit` with each release";
 
 /// The newest level that this build supports.

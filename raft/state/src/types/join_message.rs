@@ -34,19 +34,8 @@ pub enum JoinResponse {
     Claimed(ReservationV1),
     /// The node cannot join.
     Rejected(ChangeError),
-    /// Like `RetryLater`, but from a leader that has a quorum. Since protocol version 13.
+    /// Like `RetryLater`, but from a leader that has a quorum.
     InProgress(String),
-}
-
-impl JoinResponse {
-    /// Returns the closest response that a peer with protocol `version` can decode.
-    #[must_use]
-    pub fn for_version(self, version: u16) -> Self {
-        match self {
-            Self::InProgress(reason) if version < 13 => Self::RetryLater(reason),
-            other => other,
-        }
-    }
 }
 
 /// A reserved member ID, with the cluster's ID and current members.

@@ -47,7 +47,7 @@ fn find_level(dir: &Path, initial_level: Option<u16>) -> io::Result<Option<u16>>
     }
     let log_dir = dir.join(LOG_DIR);
     let logged = unless_damaged(salvage::last_level(&log_dir))?.flatten();
-    // Release 0.4.0 writes level 7 to the identity of a node that joins at any level.
+    // Since release 0.4.0, the identity of a node that has joined may be below its cluster's level.
     let is_older_release = unless_damaged(salvage::predates_metadata(&log_dir))? == Some(true);
     Ok(checkpointed.max(logged).max(initial_level.filter(|_| is_older_release)))
 }

@@ -13,10 +13,11 @@ use rand::seq::IndexedRandom;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::oneshot;
 
 use super::deployment::{commit_upgrade, start_after, two_versions};
 use super::{BY_CODE, fill};
-use crate::backends::{assert_fails, remote};
+use crate::backends::{assert_fails, remote, write};
 use crate::{api, empty_app, logs, start, wait_until};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -189,6 +190,34 @@ async fn a_cast_waits_for_the_upgrade_but_the_node_does_not() -> Result<()> {
 
     commit_upgrade(&node).await;
     wait_until("the index is built", async || store.list(BY_EMAIL).await.is_ok()).await;
+    node.shutdown().await.unwrap();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_setup_that_needs_a_cast_waits_for_the_upgrade() -> Result<()> {
+    let (started, has_started) = oneshot::channel();
+    let app = App::new("hearthd", "0").index(BY_TIME).index(BY_EMAIL);
+    let app = app.setup(async |app, (), node| {
+        let store = node.store();
+        let row = |email| {
+            json!({"paidAt": "2027-01-01T00:00:00Z", "amount": "1", "payer": {"email": email}})
+        };
+        started.send(()).unwrap();
+        tokio::try_join!(
+            async { store.list(BY_TIME).count().await },
+            async { store.put(JSON.key(1), &row("a")).await },
+            write(&store, |tx| _ = tx.put(JSON.key(2), &row("b"))),
+        )?;
+        let undeclared = store.list(BY_RISK).count().await;
+        assert_fails(undeclared.map(drop), Code::IndexUnavailable, "does not exist");
+        Ok(app)
+    });
+    let (_directory, node) = start_after("0.5.0", app).await;
+    has_started.await.unwrap();
+    commit_upgrade(&node).await;
+    node.ready().await.unwrap();
+    assert_eq!(node.store().list(BY_EMAIL).count().await?, 2);
     node.shutdown().await.unwrap();
     Ok(())
 }

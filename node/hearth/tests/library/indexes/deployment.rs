@@ -11,7 +11,6 @@ use hearth::{App, Code, Node, NodeErrorKind, Result, Store};
 use hearth_testing::http::{Client, encode};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
-use tokio::sync::oneshot;
 
 use super::{BY_BUYER, BY_CODE, TICKETS, app, coded, fill};
 use crate::backends::{assert_fails, remote, write};
@@ -159,42 +158,4 @@ pub(super) async fn commit_upgrade(node: &Node) {
     let upgrade =
         async || admin.status("POST /v1/cluster/upgrade?accept=no-downgrade").await == 200;
     wait_until("the level is raised", upgrade).await;
-}
-
-#[tokio::test]
-async fn indexes_are_declared_after_the_upgrade() {
-    let (_directory, node) = start_after("0.4.0", app()).await;
-    node.ready().await.unwrap();
-    let store = node.store();
-    for result in [fill(&store, 1).await, store.list(BY_CODE).await.map(drop)] {
-        assert_fails(result, Code::IndexUnavailable, "hearth cluster upgrade --commit");
-    }
-
-    commit_upgrade(&node).await;
-    wait_for_entries(&store, 0).await;
-    fill(&store, 1).await.unwrap();
-    node.shutdown().await.unwrap();
-}
-
-#[tokio::test]
-async fn a_setup_that_needs_an_index_waits_for_the_upgrade() {
-    let (started, has_started) = oneshot::channel();
-    let app = app().setup(async |app, (), node| {
-        let store = node.store();
-        started.send(()).unwrap();
-        tokio::try_join!(
-            async { store.list(BY_BUYER).count().await },
-            async { store.put(TICKETS.key(9), &coded("A")).await },
-            fill(&store, 1),
-        )?;
-        let undeclared = store.list(TICKETS.index::<i64>(&["seat"])).count().await;
-        assert_fails(undeclared.map(drop), Code::IndexUnavailable, "does not exist");
-        Ok(app)
-    });
-    let (_directory, node) = start_after("0.4.0", app.single_address()).await;
-    has_started.await.unwrap();
-    commit_upgrade(&node).await;
-    node.ready().await.unwrap();
-    assert_eq!(node.store().list(BY_CODE).count().await.unwrap(), 2);
-    node.shutdown().await.unwrap();
 }

@@ -7,7 +7,6 @@ mod import;
 mod isolation;
 mod limits;
 mod model;
-mod upgrade;
 mod usage;
 mod values;
 

@@ -14,7 +14,7 @@ use crate::fixture::next_event;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
 /// Releases whose data directories are refused; see `raft/tests/integration/upgrade.rs`.
-const BACKUP_ONLY: [&str; 2] = ["0.2.0", "0.3.0"];
+const BACKUP_ONLY: [&str; 3] = ["0.2.0", "0.3.0", "0.4.0"];
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {

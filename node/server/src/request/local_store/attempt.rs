@@ -23,7 +23,7 @@ use crate::request::local_store::convert::{key_text, to_range, to_range_request}
 use crate::request::local_store::effect::Effect;
 use crate::request::local_store::read::{page_bytes, read_entries, read_entry};
 use crate::request::local_store::{
-    LocalStore, is_setting_up, level_9, once, should_retry, wait_for_indexes,
+    LocalStore, is_setting_up, once, should_retry, wait_for_indexes,
 };
 use crate::request::problem::{Code, Problem};
 
@@ -183,7 +183,6 @@ impl LocalAttempt {
         for (operation, effect) in commit.operations.iter().zip(&effects) {
             if matches!(operation, backend::Operation::Put { key, .. } if commit.enqueued.contains(key))
             {
-                // Only where necessary, because it needs feature level 10.
                 self.caller.is_enqueuer |=
                     self.caller.authorize(Action::Write, "key", &effect.range).is_err();
             } else {
@@ -203,10 +202,6 @@ impl LocalAttempt {
             drop((self.view, self.slot, self._permit));
             wait_for_indexes(node).await;
             return check_puts().map(|()| false);
-        }
-        if level_9::needs_upgrade(&self.caller.node, &self.view, &commit) {
-            drop((self.view, self.slot, self._permit));
-            return level_9::require_upgrade(&self.caller.node).await.map(|()| false);
         }
         // This commit would probably fail, or else make a whole round fail.
         if self.slot.is_none()
@@ -264,7 +259,7 @@ impl Attempt for LocalAttempt {
     }
 
     fn once_record(&self, request: &OnceRequest) -> Result<Option<Bytes>> {
-        Ok(once::read_record(&self.view, self.once_key.get_or_init(|| once_key(request.id)))?)
+        Ok(once::read_record(&self.view, self.once_key.get_or_init(|| once_key(request.id))))
     }
 
     fn is_speculative(&self) -> bool {

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use hearth_raft::{Condition, Key, KeyRange, LEVEL_10, Predicate, QUEUE_PREFIX, State, Txn};
+use hearth_raft::{Condition, Key, KeyRange, Predicate, QUEUE_PREFIX, State, Txn};
 use hearth_store::backend::{Commit, Operation};
 
 use crate::request::local_store::convert::{has_revision, to_range, to_txn_op};
 use crate::request::local_store::effect::PendingWrites;
-use crate::request::local_store::level_9;
 use crate::request::pacer::Cost;
 use crate::request::problem::Problem;
 
@@ -17,14 +16,13 @@ pub(super) fn to_txn(
     view: &State,
     pending: Option<&PendingWrites>,
 ) -> Txn {
-    let level = view.feature_level();
     let (mut conditions, mut pending_reads) = (Vec::new(), BTreeMap::new());
     for (key, revision) in keys {
         match pending.and_then(|pending| pending.get(&key)) {
             Some(value) => drop(pending_reads.insert(Key::from(key), value)),
             // An import may give a key another value with the same revision. A condition on any
             // range detects that.
-            None if conditions.is_empty() && level >= LEVEL_10 => {
+            None if conditions.is_empty() => {
                 conditions.push(is_unchanged(view, KeyRange::single(key)));
             }
             None => {
@@ -55,11 +53,7 @@ pub(super) fn to_txn(
         predicate: value.map_or(has_revision(None), Predicate::Value),
     }));
     let then = operations.into_iter().map(to_txn_op).collect();
-    let mut txn = Txn { conditions, then, or_else: Vec::new() };
-    if level < LEVEL_10 {
-        level_9::lower(view, &mut txn);
-    }
-    txn
+    Txn { conditions, then, or_else: Vec::new() }
 }
 
 fn is_unchanged(view: &State, range: KeyRange) -> Condition {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use hearth_index::IndexDefinition;
-use hearth_raft::{Key, KeyRange, LEVEL_10, State};
+use hearth_raft::{Key, KeyRange, State};
 use hearth_store::backend::{Operation, Write};
 
 use crate::request::local_store::convert::to_range;
@@ -63,8 +63,6 @@ impl PendingWrites {
     /// Adds an effect. `view` is the state before all of them.
     pub(super) fn push(&mut self, view: &State, Effect { range, kind }: Effect) {
         let value = match kind {
-            // At that level, a put needs the record of its key to keep the TTL.
-            _ if view.feature_level() < LEVEL_10 => None,
             EffectKind::Set(value) => Some(value),
             EffectKind::Add(by) => (self.counter(view, &range.start))
                 .and_then(|number| Some(Some(number.checked_add(by)?.to_string().into()))),

@@ -6,7 +6,6 @@ mod commit;
 pub mod contention;
 mod convert;
 mod effect;
-mod level_9;
 mod once;
 mod read;
 mod watch;

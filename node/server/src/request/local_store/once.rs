@@ -3,24 +3,16 @@
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use hearth_raft::{Condition, Key, LEVEL_10, State, TTL_MS_MAX, Txn, TxnOp};
+use hearth_raft::{Condition, Key, State, TTL_MS_MAX, Txn, TxnOp};
 
 use crate::request::caller::Caller;
 use crate::request::local_store::convert::has_revision;
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 
-pub(super) fn read_record(view: &State, key: &Key) -> Result<Option<Bytes>, Problem> {
-    let level = view.feature_level();
-    if level < LEVEL_10 {
-        let detail = format!(
-            "Idempotency-Key: this route requires feature level {LEVEL_10}, but the cluster is at \
-             level {level}. Upgrade every member, then run hearth cluster upgrade --commit"
-        );
-        return Err(Problem::new(Code::LevelTooLow, detail));
-    }
+pub(super) fn read_record(view: &State, key: &Key) -> Option<Bytes> {
     // An internal value is always inline.
-    Ok(view.get(key).map(|it| Bytes::copy_from_slice(it.inline_value().unwrap_or_default())))
+    view.get(key).map(|record| Bytes::copy_from_slice(record.inline_value().unwrap_or_default()))
 }
 
 /// Makes `txn` require that `key` is still absent, and store `record` there.

@@ -14,7 +14,7 @@ use crate::request::local_store::chain::SLOT_TIME_MAX;
 use crate::request::local_store::convert::{to_op, to_written};
 use crate::request::local_store::effect::Effect;
 use crate::request::local_store::{
-    HANDLER_STORE, LocalStore, WriteCounts, is_setting_up, should_retry, wait_for_indexes,
+    HANDLER_STORE, LocalStore, WriteCounts, should_retry, wait_for_indexes,
 };
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Outcome, Problem};
@@ -109,17 +109,15 @@ async fn write_in_sequence(
     op: &Op,
     context: &mut WriteContext,
 ) -> Result<CommittedWrite, Problem> {
-    if is_setting_up(&caller.node) || caller.store().await?.can_afford_sequenced_key() {
-        let key = SequencedKey::acquire();
-        match write_with_key(caller, op, context, Some(key.as_str())).await {
-            Err(it)
-                if it.code() == Code::IdempotencyFull && it.outcome() == Outcome::NotApplied => {}
-            // The application's retry would have another key.
-            Err(it) if it.outcome() == Outcome::Unknown => return Err(it.with_retryable(false)),
-            result => return result,
+    let key = SequencedKey::acquire();
+    match write_with_key(caller, op, context, Some(key.as_str())).await {
+        // The application's retry would have another key.
+        Err(problem) if problem.outcome() == Outcome::Unknown => Err(problem.with_retryable(false)),
+        Err(problem) if problem.code() == Code::IdempotencyFull => {
+            write_with_key(caller, op, context, None).await
         }
+        result => result,
     }
-    write_with_key(caller, op, context, None).await
 }
 
 async fn write_with_key(

@@ -130,7 +130,6 @@ pub(crate) enum Refusal {
 pub(crate) struct ForeignCall {
     /// The name and IP address of the caller.
     pub(crate) caller: String,
-    pub(crate) handshake: HandshakeV1,
     /// See [`PeerRegistry::is_authenticated`].
     pub(crate) is_authenticated: bool,
 }

@@ -32,11 +32,10 @@ pub(crate) enum BootstrapResponseV1 {
     /// as in [`Self::Member`].
     Lost { cluster_id: u128 },
     /// The responder's cluster was bootstrapped with a member list that differs from the caller's.
-    /// `members` is that list or, since protocol version 13, the current one.
+    /// `members` is the current list.
     /// The cluster ID may be 0, as in [`Self::Member`].
     FormedWith { cluster_id: u128, members: String },
-    /// The responder created its cluster by a restore or recovery, and empty nodes should join it.
-    /// Sent only before protocol version 13.
+    /// Not sent since protocol version 13. Its number must not be reused.
     Restored,
 }
 

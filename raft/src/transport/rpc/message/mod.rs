@@ -179,13 +179,13 @@ impl RequestV1<'_> {
             | Self::WriteTraced { .. }
             | Self::Capacity
             | Self::FetchCheckpoint { .. }
-            | Self::Connectivity => PROTOCOL_VERSION_MIN,
-            Self::ClaimMember { .. }
+            | Self::Connectivity
+            | Self::ClaimMember { .. }
             | Self::Superseded { .. }
             | Self::CompareLog(_)
             | Self::AsideDirectories
             | Self::Application
-            | Self::Policy { .. } => 13,
+            | Self::Policy { .. } => PROTOCOL_VERSION_MIN,
             Self::ClaimApplicationMember { .. } => 14,
         }
     }

@@ -78,7 +78,7 @@ pub enum DataDirError {
     #[error(
         "data_dir {path} is at feature level {level}, but this version requires level \
          {LEVEL_OLDEST}; it was left untouched. {UPGRADE_ADVICE}, or restore a backup with this \
-         version. If only this node is behind, let it catch up with 0.4.0, or move the contents of \
+         version. If only this node is behind, let it catch up with 0.5.0, or move the contents of \
          data_dir elsewhere so that it joins again"
     )]
     UpgradeRequired {
