@@ -16,6 +16,7 @@ use hearth_node::request::buffers::Reservation;
 use hearth_node::request::caller::{Caller, Consistency};
 use hearth_node::request::record::RequestRecord;
 use hearth_node::security::certificates::ClientCertificate;
+use hearth_node::transactions::scheduler::Scheduler;
 use hearth_raft::{
     Action, CommittedWrite, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, Principal, Submitter, View,
     WriteContext,
@@ -47,6 +48,7 @@ pub struct ListenerState {
     /// The scheme of peer URLs: `https` if the members use TLS.
     pub peer_scheme: &'static str,
     pub leader: LeaderMonitor,
+    pub scheduler: Arc<Scheduler>,
     /// Becomes true when the node stops serving.
     pub stopped: watch::Receiver<bool>,
     /// The URL of each member's etcd API, by member ID.
@@ -255,7 +257,9 @@ impl Call {
         if matches!(op, Op::Txn(_)) {
             context.read_bytes_max = LARGE_TXN_READ_BYTES_MAX;
         }
+        let permit = self.listener.scheduler.admit(&self.node, op).await;
         let written = self.caller.write(op, &mut context, None).await?;
+        drop(permit);
         store.wait_for_revision(written.revision).await?;
         Ok(written)
     }

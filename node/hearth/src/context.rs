@@ -4,8 +4,9 @@ use std::fmt;
 use std::sync::{Arc, Weak};
 
 use hearth_node::request::health::wait_until_ready;
-use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::node_state::NodeState;
+use hearth_node::transactions::local_store::LocalStore;
+use hearth_node::transactions::scheduler::Scheduler;
 use hearth_store::{Code, Error, Store};
 use prometheus::Registry;
 
@@ -28,17 +29,21 @@ use prometheus::Registry;
 #[derive(Clone)]
 pub struct Context {
     pub(crate) state: Weak<NodeState>,
+    pub(crate) scheduler: Arc<Scheduler>,
     store: Store,
     registry: Registry,
 }
 
 impl Context {
-    pub(crate) fn new(state: &Arc<NodeState>) -> Self {
-        Self {
+    /// Creates the only context of a node, on the runtime of consensus.
+    pub(crate) fn new(state: &Arc<NodeState>) -> prometheus::Result<Self> {
+        let scheduler = Scheduler::new(state)?;
+        Ok(Self {
             state: Arc::downgrade(state),
-            store: LocalStore::new(state, state.application.clone(), None).store(),
+            store: LocalStore::new(&scheduler, state.application.clone(), None).store(),
+            scheduler,
             registry: state.registry.clone(),
-        }
+        })
     }
 
     /// Returns a store that acts as the application, and so can read and write every key. That holds

@@ -234,7 +234,8 @@ fn run(
     let lifecycle = async {
         let serving = node::serve(app, options, host).await?;
         // The data directory must stay locked until no task can write to it.
-        let context = Context::new(state.insert(Arc::clone(&serving.state)));
+        state = Some(Arc::clone(&serving.state));
+        let context = serving.context.clone();
         let runtimes =
             Runtimes { node: Handle::current(), application: application.handle().clone() };
         drop(listens.send(Listening {

@@ -16,13 +16,12 @@ use hearth_raft::{
     IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext, index_level,
 };
 use hearth_store::backend::{Declaration, Violations};
-use hearth_store::{Code, Error, Index};
+use hearth_store::{Code, Error, Index, Store};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
 use crate::app::App;
-use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 
 /// The local state is polled at a growing interval, so that a short build hardly delays a start.
@@ -65,10 +64,11 @@ impl App {
     pub(crate) fn declare_indexes(
         &self,
         node: &Arc<NodeState>,
+        rows: Store,
     ) -> impl Future<Output = Result<(), BoxError>> + use<> {
         let new = self.indexes.iter().flatten().filter(|index| node.indexes.insert(index));
         let indexes = Vec::from_iter(new.cloned().map(Build::new));
-        let mut builds = Builds { node: Arc::clone(node), indexes };
+        let mut builds = Builds { node: Arc::clone(node), rows, indexes };
         async move {
             if !builds.indexes.is_empty() && !builds.node.store.is_compute_only {
                 builds.wait().await.map_err(refusal)?;
@@ -86,6 +86,8 @@ fn refusal(reason: String) -> NodeError {
 /// Indexes that are declared together.
 struct Builds {
     node: Arc<NodeState>,
+    /// Reads the rows that may violate an index.
+    rows: Store,
     indexes: Vec<Build>,
 }
 
@@ -101,7 +103,7 @@ impl Builds {
                     index.check_cast(store).await?;
                 }
                 for index in &mut self.indexes {
-                    index.advance(&self.node, store).await;
+                    index.advance(&self.node, &self.rows, store).await;
                 }
                 let failure = self.indexes.iter().find_map(|index| index.failure.clone());
                 *self.node.indexes.failure.lock() = failure;
@@ -120,7 +122,7 @@ impl Builds {
     async fn maintain(mut self) {
         while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
             for index in &mut self.indexes {
-                index.advance(&self.node, store).await;
+                index.advance(&self.node, &self.rows, store).await;
             }
             sleep(POLL_INTERVAL_MAX).await;
         }
@@ -242,7 +244,7 @@ impl Build {
     }
 
     /// Takes the next step towards a ready index, and logs the progress.
-    async fn advance(&mut self, node: &Arc<NodeState>, store: &RaftStore) {
+    async fn advance(&mut self, node: &NodeState, rows: &Store, store: &RaftStore) {
         let status = self.status(&store.unchecked_view());
         let started = Instant::now();
         let result = match status {
@@ -253,9 +255,9 @@ impl Build {
             }
             _ if started < self.retry_at => return,
             Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
-                self.build(node, store, Some(reason)).await
+                self.build(rows, store, Some(reason)).await
             }
-            _ => self.build(node, store, None).await,
+            _ => self.build(rows, store, None).await,
         };
         let violations = match result {
             Ok(()) => {
@@ -275,7 +277,7 @@ impl Build {
     /// Starts a build, once no row violates the index. `failure` is the reason why the last one failed.
     async fn build(
         &mut self,
-        node: &Arc<NodeState>,
+        rows: &Store,
         store: &RaftStore,
         failure: Option<String>,
     ) -> Result<(), BuildError> {
@@ -283,7 +285,7 @@ impl Build {
         if is_deferred && self.next_check == Check::Passed {
             return Ok(());
         }
-        let violations = Context::new(node).store().violating_rows(&self.declaration).await?;
+        let violations = rows.violating_rows(&self.declaration).await?;
         if violations.rows > 0 {
             return Err(BuildError::Failure(describe(&violations), violations));
         }

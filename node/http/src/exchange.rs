@@ -194,6 +194,10 @@ async fn authorize_and_handle(
         AuditGuard(request.extensions_mut().get_or_insert_default::<AuditSlot>().clone(), record)
     });
     request.extensions_mut().insert(authorization.clone());
+    let scheduler = &connection.server.scheduler;
+    if scheduler.has_busy_keys() {
+        request.extensions_mut().insert(Arc::clone(scheduler));
+    }
     requirements.check_and_run(request, node).await.map(|body| match body.size_hint().exact() {
         // It is fully buffered.
         Some(_) => body,

@@ -1,5 +1,9 @@
-//! The layers of a node beneath its APIs: [`server`] (listeners and connections), [`request`]
-//! (authentication, admission control, reads and writes) and [`security`] (credentials).
+//! The layers of a node beneath its APIs. Each uses only those below it:
+//!
+//! 1. [`server`] has listeners and connections.
+//! 2. [`transactions`] has the `Store` of an application, and the queue for busy keys.
+//! 3. [`request`] has authentication, admission control, reads and writes.
+//! 4. [`security`] has credentials.
 //!
 //! `hearthdb-http` and `hearthdb-etcd` translate between their protocols and the request layer, and
 //! `hearth` starts them. All replicated state is accessed through `hearth_raft::RaftStore`.
@@ -20,6 +24,7 @@ pub mod request;
 pub mod runtime;
 pub mod security;
 pub mod server;
+pub mod transactions;
 
 // The store does not depend on the API crate, so each declares these limits.
 const _: () = {

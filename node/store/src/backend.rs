@@ -66,6 +66,8 @@ pub struct Progress {
     pub run_time: Duration,
     /// A key that the transaction is going to write.
     pub key: Option<String>,
+    /// Whether an earlier attempt has ended with [`CommitOutcome::Busy`].
+    pub is_queued: bool,
     /// The key or prefix that most likely caused the conflict of the previous attempt.
     pub busy_key: Option<String>,
 }
@@ -101,18 +103,36 @@ pub trait Attempt: Send + Sync {
     fn cluster_clock_ms(&self) -> Option<u64> {
         None
     }
-    /// Applies the operations if the reads are still valid. Returns false only if it is certain that
-    /// they were not applied, and never will be.
-    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<bool>>;
+    /// Applies the operations if the reads are still valid.
+    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>>;
+}
+
+/// The end of an [`Attempt`]. Unless it has committed, it is certain that its operations were not
+/// applied, and never will be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CommitOutcome {
+    /// The reads were valid, and the operations were applied.
+    Committed,
+    /// Another writer has changed something that the attempt has read.
+    Conflict,
+    /// The attempt would have overtaken transactions that are queued for a key.
+    Busy,
+}
+
+/// The reads that a commit validates.
+#[derive(Debug, Default)]
+pub struct ReadSet {
+    /// The keys that were read outside of `ranges`, with their revisions if they existed.
+    pub keys: Vec<(String, Option<u64>)>,
+    /// The ranges that were read, with their numbers of keys in the snapshot.
+    pub ranges: Vec<(KeyRange, u64)>,
 }
 
 /// The reads and writes of an [`Attempt`].
 #[derive(Debug, Default)]
 pub struct Commit {
-    /// The keys that were read outside of `ranges`, with their revisions if they existed.
-    pub keys: Vec<(String, Option<u64>)>,
-    /// The ranges that were read, with their numbers of keys in the snapshot.
-    pub ranges: Vec<(KeyRange, u64)>,
+    /// The reads that must still be valid.
+    pub reads: ReadSet,
     /// The range deletes, followed by at most one operation for each key.
     pub operations: Vec<Operation>,
     /// The keys in `operations` that are new jobs. A node authorizes them as the application.

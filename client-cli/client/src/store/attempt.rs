@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures_util::future::BoxFuture;
 use hearth_api::encoding::Base64;
 use hearth_store::backend::{
-    self, Attempt, CONTENT_TYPE, Commit, Expiry, Operation, Page, PageRequest, Progress,
-    SequencedKey,
+    self, Attempt, CONTENT_TYPE, Commit, CommitOutcome, Expiry, Operation, Page, PageRequest,
+    Progress, SequencedKey,
 };
 use tokio::task::JoinSet;
 
@@ -55,29 +55,31 @@ impl Attempt for RemoteAttempt {
         false
     }
 
-    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<bool>> {
+    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {
         Box::pin(async move {
             let client = &self.store.0;
             let is_busy = |key: &str| client.retry_queues.is_busy(key);
             if self.turn.is_none()
-                && (commit.keys.iter().any(|it| is_busy(&it.0))
-                    || commit.ranges.iter().any(|it| is_busy(&it.0.prefix)))
+                && (commit.reads.keys.iter().any(|it| is_busy(&it.0))
+                    || commit.reads.ranges.iter().any(|it| is_busy(&it.0.prefix)))
             {
                 // It would otherwise starve the transactions that wait.
-                return Ok(false);
+                return Ok(CommitOutcome::Busy);
             }
             let revision = self.snapshot.revision().await;
             let mut txn = self.to_txn(commit, revision);
             detect_imports(&mut txn.conditions, revision);
             let sequenced = SequencedKey::acquire();
             let idempotency_key = parse_key(sequenced.as_str())?;
-            Ok(client.txn(&txn, Some(&idempotency_key)).await?.succeeded)
+            let response = client.txn(&txn, Some(&idempotency_key)).await?;
+            Ok(if response.succeeded { CommitOutcome::Committed } else { CommitOutcome::Conflict })
         })
     }
 }
 
 impl RemoteAttempt {
-    fn to_txn(&self, Commit { keys, ranges, operations, .. }: Commit, revision: u64) -> Txn {
+    fn to_txn(&self, Commit { reads, operations, .. }: Commit, revision: u64) -> Txn {
+        let backend::ReadSet { keys, ranges } = reads;
         let keys = keys.into_iter().map(|(key, revision)| has_revision(key, revision));
         let ranges = ranges.into_iter().map(|(range, count)| is_unchanged(range, revision, count));
         let then = operations.into_iter().map(|operation| match operation {

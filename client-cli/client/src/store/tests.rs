@@ -12,6 +12,7 @@ fn progress(conflicts: u32) -> Progress {
         conflicts,
         run_time: Duration::ZERO,
         key: Some("k".into()),
+        is_queued: false,
         busy_key: None,
     }
 }

@@ -16,6 +16,7 @@ use hearth_node::security::Security;
 use hearth_node::server::listener::{self, ConnectionLimit};
 use hearth_node::server::{Server, Service, bind};
 use hearth_raft::{NAME_BYTES_MAX, QUEUE_PREFIX};
+use hearth_store::Store;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -59,6 +60,7 @@ impl Application {
         mut app: App,
         settings: ApplicationSettings,
         state: &Arc<NodeState>,
+        context: Context,
     ) -> Option<App> {
         app.dev = None;
         if app.setup.is_none() && app.indexes.is_empty() {
@@ -67,13 +69,14 @@ impl Application {
         state.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
-        let (indexes, node) = (app.declare_indexes(state), Arc::clone(state));
+        let indexes = app.declare_indexes(state, context.store());
+        let node = Arc::clone(state);
         let complete = async move {
             indexes.await?;
             if let Some(setup) = app.setup.take() {
-                app = setup(app, settings, Context::new(&node)).await?;
+                app = setup(app, settings, context.clone()).await?;
                 app.check_indexes()?;
-                app.declare_indexes(&node).await?;
+                app.declare_indexes(&node, context.store()).await?;
             }
             Ok(app)
         };
@@ -87,6 +90,7 @@ impl Application {
         &mut self,
         mut app: App,
         state: &Arc<NodeState>,
+        context: &Context,
         options: &NodeOptions,
         security: &Security,
         stopped: watch::Receiver<bool>,
@@ -124,6 +128,7 @@ impl Application {
             .map_err(|error| NodeError::new(NodeErrorKind::Bind, error))?;
         let server = Server::new(
             Arc::clone(state),
+            Arc::clone(&context.scheduler),
             RequestLimits { idle_timeout: options.app.idle_timeout, ..options.request_limits },
             options.trust.clone(),
             security.application_https.clone(),
@@ -157,10 +162,10 @@ impl Application {
     }
 
     /// Runs the shutdown hooks, for at most `timeout` together.
-    pub(crate) async fn shut_down(self, state: &Arc<NodeState>, timeout: Duration) {
+    pub(crate) async fn shut_down(self, state: &NodeState, store: Store, timeout: Duration) {
         let hooks = async {
             for hook in self.shutdown_hooks {
-                let task = state.application_runtime.spawn(hook(Context::new(state).store()));
+                let task = state.application_runtime.spawn(hook(store.clone()));
                 if let Err(error) = task.await.unwrap_or_else(|panic| Err(panic.into())) {
                     tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));
                 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use hearth_http::endpoint::Endpoint;
 use hearth_http::router;
 use hearth_node::limits::ADMIN_CONNECTIONS_MAX;
-use hearth_node::request::node_state::NodeState;
 use hearth_node::security::Security;
 use hearth_node::server::bind::bind;
 use hearth_node::server::listener::ConnectionLimit;
@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use crate::config::options::NodeOptions;
+use crate::context::Context;
 use crate::node::hosting::Application;
 
 /// Maximum time to wait for another process to release the data directory. A killed process
@@ -53,16 +54,19 @@ pub(super) async fn bind_listeners(
 /// Serves each API on its listener until `stopped` becomes true, and returns the listeners' tasks.
 pub(super) fn serve_clients(
     listeners: ClientListeners,
-    node: &Arc<NodeState>,
+    context: &Context,
     endpoints: &[Endpoint],
     application: &Application,
     options: &NodeOptions,
     security: &Security,
     stopped: &watch::Receiver<bool>,
 ) -> anyhow::Result<Vec<JoinHandle<()>>> {
+    let node = &context.state().context("the node has stopped")?;
+    let scheduler = &context.scheduler;
     let serve_with = |https, listener: TcpListener, service: Service, limit: ConnectionLimit| {
         let server = Server::new(
             Arc::clone(node),
+            Arc::clone(scheduler),
             options.request_limits,
             options.trust.clone(),
             https,
@@ -94,7 +98,7 @@ pub(super) fn serve_clients(
     let admin_service = {
         let ([listener, metrics], mut admin_service) = (listeners.etcd, admin_service);
         if let Some(listener) = listener {
-            let etcd = start_etcd(node, &listener, options, security, stopped)?;
+            let etcd = start_etcd(node, scheduler, &listener, options, security, stopped)?;
             tasks.push(serve(listener, etcd.service(surface), client_limit.clone())?);
             admin_service = admin_service.map(|service| etcd.extend(service));
         }
@@ -116,13 +120,13 @@ pub(super) fn serve_clients(
 
 #[cfg(feature = "etcd")]
 fn start_etcd(
-    node: &Arc<NodeState>,
+    node: &Arc<hearth_node::request::node_state::NodeState>,
+    scheduler: &Arc<hearth_node::transactions::scheduler::Scheduler>,
     listener: &TcpListener,
     options: &NodeOptions,
     security: &Security,
     stopped: &watch::Receiver<bool>,
 ) -> anyhow::Result<Arc<hearth_etcd::server::Server>> {
-    use anyhow::Context as _;
     use hearth_etcd::call::{ListenerState, Permits};
     use hearth_etcd::leader::LeaderMonitor;
 
@@ -138,6 +142,7 @@ fn start_etcd(
         write_timeout: options.request_limits.write_timeout,
         peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),
         leader: LeaderMonitor::new(options.etcd_limits, options.store.election_timeout_max),
+        scheduler: Arc::clone(scheduler),
         stopped: stopped.clone(),
         member_urls: parking_lot::Mutex::default(),
         permits: Permits::default(),

@@ -48,6 +48,7 @@ use crate::error::{NodeError, NodeErrorKind as Kind};
 use crate::node::hosting::Application;
 use crate::node::listeners::{bind_listeners, serve_clients};
 use crate::node::store::{open_store, publish_store};
+use crate::singleton::JobHost;
 use crate::{config, watchdog};
 
 /// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
@@ -82,6 +83,7 @@ pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry
 /// A node that serves requests, which wait until its store is open.
 pub(crate) struct Serving {
     pub(crate) state: Arc<NodeState>,
+    pub(crate) context: Context,
     pub(crate) http_address: SocketAddr,
     /// The address of the application's router.
     pub(crate) app_address: SocketAddr,
@@ -134,6 +136,7 @@ pub(crate) async fn serve(
         .map_err(|error| NodeError::new(Kind::Bind, error))?;
     let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
     let state = new_state(&options, &security, &host)?;
+    let context = Context::new(&state)?;
     if options.is_store_only {
         tracing::warn!(
             "store_only is set, so this node runs no setup, routes or jobs, and is not ready"
@@ -149,16 +152,17 @@ pub(crate) async fn serve(
     let (program, mut endpoints) = (app.program, routes::all());
     if let Some(start) = app.endpoints.take() {
         let _runtime = host.application.enter();
-        endpoints.extend(start(&*settings, Context::new(&state)).map_err(|it| anyhow!(it))?);
+        endpoints.extend(start(&*settings, context.clone()).map_err(|it| anyhow!(it))?);
     }
     let ((stop, stopped), mut tasks) = (watch::channel(false), Vec::new());
-    if let Some(app) = application.start_setup(app, settings, &state) {
-        let served = application.serve(app, &state, &options, &security, stopped.clone()).await;
+    if let Some(app) = application.start_setup(app, settings, &state, context.clone()) {
+        let served =
+            application.serve(app, &state, &context, &options, &security, stopped.clone()).await;
         tasks.extend(served.map_err(|error| NodeError::new(Kind::Application, error))?);
     }
     tasks.extend(serve_clients(
         client_listeners,
-        &state,
+        &context,
         &endpoints,
         &application,
         &options,
@@ -170,6 +174,7 @@ pub(crate) async fn serve(
     let notify = host.notify;
     Ok(Serving {
         state,
+        context,
         http_address,
         app_address,
         setup_failure: Arc::default(),
@@ -207,7 +212,16 @@ impl Serving {
         let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<RaftStore>>);
         let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
         let mut schedule = self.options.backups.take();
-        let Self { ref state, ref options, ref security, ref stop, notify, version, .. } = self;
+        let Self {
+            ref state,
+            ref context,
+            ref options,
+            ref security,
+            ref stop,
+            notify,
+            version,
+            ..
+        } = self;
         let application = &mut self.application;
         if options.is_compute_only {
             notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
@@ -222,7 +236,7 @@ impl Serving {
                 }
                 Some(opened) = opening.next() => {
                     let store = store.insert(Arc::new(opened.map_err(NodeError::of_open)?));
-                    publish_store(state, store, options, notify)?;
+                    publish_store(state, Arc::clone(&context.scheduler), store, options, notify)?;
                     let run = cluster_state::run(Arc::clone(state), Arc::clone(store), stop.subscribe());
                     self.tasks.push(tokio::spawn(run));
                     if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
@@ -233,7 +247,7 @@ impl Serving {
                 Some(app) = application.setup.join_next() => {
                     let served = async {
                         let app = app.map_err(NodeError::of_setup)?.map_err(NodeError::of_setup)?;
-                        application.serve(app, state, options, security, stop.subscribe()).await
+                        application.serve(app, state, context, options, security, stop.subscribe()).await
                     };
                     match served.await {
                         Ok(task) => self.tasks.extend(task),
@@ -254,14 +268,17 @@ impl Serving {
                 }
             }
             if let Some(store) = &store {
-                let shared = || (Arc::clone(state), Arc::clone(store), stop.subscribe());
+                let host = JobHost {
+                    node: Arc::clone(state),
+                    scheduler: Arc::clone(&context.scheduler),
+                    raft: Arc::clone(store),
+                    version,
+                };
                 for worker in application.workers.drain(..) {
-                    let (state, store, stopped) = shared();
-                    self.tasks.push(tokio::spawn(worker.run(state, store, version, stopped)));
+                    self.tasks.push(tokio::spawn(worker.run(host.clone(), stop.subscribe())));
                 }
                 for job in application.singletons.drain(..) {
-                    let (state, store, stopped) = shared();
-                    self.tasks.push(tokio::spawn(job.run(state, store, version, stopped)));
+                    self.tasks.push(tokio::spawn(job.run(host.clone(), stop.subscribe())));
                 }
             }
         };
@@ -282,8 +299,9 @@ impl Stopping {
     /// # Errors
     /// Fails if the disk is stalled. Dropping the store or its runtime would then block too.
     pub(crate) async fn finish(self) -> Result<(), CloseError> {
-        let Serving { state, options, stop, tasks, backup_task, application, notify, .. } =
-            self.node;
+        let Serving {
+            state, context, options, stop, tasks, backup_task, application, notify, ..
+        } = self.node;
         notify(&[NotifyState::Stopping]);
         state.stopping.store(true, Ordering::Relaxed);
         let hooks = options.shutdown_timeout * u32::from(!application.shutdown_hooks.is_empty());
@@ -307,7 +325,7 @@ impl Stopping {
         if tokio::time::timeout(options.shutdown_timeout, join_all(tasks)).await.is_err() {
             tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
         }
-        application.shut_down(&state, options.shutdown_timeout).await;
+        application.shut_down(&state, context.store(), options.shutdown_timeout).await;
         if let Some(store) = self.store
             && let Err(error) = store.close(options.shutdown_timeout).await
         {

@@ -7,9 +7,9 @@ use axum::http::HeaderValue;
 use hearth_http::routes;
 use hearth_node::request::admission::AdmissionGate;
 use hearth_node::request::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
-use hearth_node::request::local_store::contention;
 use hearth_node::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearth_node::security::Security;
+use hearth_node::transactions::scheduler::{Scheduler, turns};
 use hearth_raft::{RaftStore, StoreOptions, stored_name};
 use prometheus::{IntGauge, Opts};
 use sd_notify::NotifyState;
@@ -57,6 +57,7 @@ pub(super) async fn open_store(
 /// Makes the open store available to requests and to the other members, and reports readiness.
 pub(super) fn publish_store(
     node: &Arc<NodeState>,
+    scheduler: Arc<Scheduler>,
     store: &Arc<RaftStore>,
     options: &NodeOptions,
     notify: fn(&[NotifyState<'_>]),
@@ -77,6 +78,7 @@ pub(super) fn publish_store(
     let has_schedule = node.backups.interval.is_some();
     store.set_query_handler(move |topic, request| {
         let node = weak_node.upgrade();
+        let scheduler = Arc::clone(&scheduler);
         async move {
             let node = node.ok_or("the node is shutting down")?;
             match &*topic {
@@ -86,7 +88,7 @@ pub(super) fn publish_store(
                     let store = node.store.get().ok_or("the node is starting")?;
                     Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())
                 }
-                contention::TOPIC => node.contention.handle(&request).await,
+                turns::TOPIC => scheduler.handle_member_request(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
                 backups::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;

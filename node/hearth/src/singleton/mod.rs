@@ -14,8 +14,9 @@ use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::BoxFuture;
 use hearth_node::request::application_health::ApplicationState;
 use hearth_node::request::caller::Caller;
-use hearth_node::request::local_store::LocalStore;
 use hearth_node::request::node_state::NodeState;
+use hearth_node::transactions::local_store::LocalStore;
+use hearth_node::transactions::scheduler::Scheduler;
 use hearth_raft::{
     CommittedWrite, Fence, KeyRange, Op, RaftStore, Reply, WriteContext, lock_entry_key,
 };
@@ -58,20 +59,26 @@ pub(crate) struct Singleton {
     pub(crate) start: Arc<Start>,
 }
 
+/// The node on which jobs run.
+#[derive(Clone)]
+pub(crate) struct JobHost {
+    pub(crate) node: Arc<NodeState>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    pub(crate) raft: Arc<RaftStore>,
+    /// The version of the application.
+    pub(crate) version: &'static str,
+}
+
 impl Singleton {
-    /// Competes for the job and runs it, until `stopped` becomes true. `version` is the application's.
-    pub(crate) async fn run(
-        self,
-        node: Arc<NodeState>,
-        raft: Arc<RaftStore>,
-        version: &'static str,
-        mut stopped: watch::Receiver<bool>,
-    ) {
-        let (caller, job) = (Caller::new(Arc::clone(&node), node.application.clone()), &self.lock);
+    /// Competes for the job and runs it, until `stopped` becomes true.
+    pub(crate) async fn run(self, host: JobHost, mut stopped: watch::Receiver<bool>) {
+        let JobHost { node, raft, version, .. } = &host;
+        let caller = Caller::new(Arc::clone(node), node.application.clone());
+        let job = &self.lock;
         let mut delay = RETRY_DELAY_MIN;
         while !*stopped.borrow() {
             let (mut session, started) = (None, Instant::now());
-            let mut containment = Containment::new(&node, &raft, job, version);
+            let mut containment = Containment::new(node, raft, job, version);
             let ended = tokio::select! {
                 biased;
                 // A node that is killed in a test drops the sender, and must hand over nothing.
@@ -79,7 +86,7 @@ impl Singleton {
                 () = node.application_health.wait_for(ApplicationState::Blocked) => {
                     Some(Err(anyhow!("the application is blocked")))
                 }
-                ended = self.run_in_session(&caller, &raft, &mut containment, &mut session) => {
+                ended = self.run_in_session(&caller, &host, &mut containment, &mut session) => {
                     Some(ended)
                 }
             };
@@ -116,12 +123,13 @@ impl Singleton {
     async fn run_in_session(
         &self,
         caller: &Caller,
-        store: &RaftStore,
+        host: &JobHost,
         containment: &mut Containment<'_>,
         session: &mut Option<u64>,
     ) -> anyhow::Result<JobFailure> {
-        let node = &caller.node;
-        let store_with = |fence| LocalStore::new(node, node.application.clone(), fence).store();
+        let JobHost { node, scheduler, raft: store, .. } = host;
+        let store_with =
+            |fence| LocalStore::new(scheduler, node.application.clone(), fence).store();
         store.wait_for_leader().await?;
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!store.has_other_application(), OTHER_APPLICATION);

@@ -21,8 +21,6 @@ use axum::BoxError;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearth_monitoring::metrics::counter_vec;
-use hearth_node::request::node_state::NodeState;
-use hearth_raft::RaftStore;
 use hearth_store::Queue;
 use hearth_store::queue::QueueOptions;
 use hearth_store::queue::layout::PREFIX;
@@ -32,7 +30,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use crate::app::App;
-use crate::singleton::Singleton;
+use crate::singleton::{JobHost, Singleton};
 use crate::worker::dispatcher::Dispatcher;
 use crate::worker::job::Job;
 
@@ -150,16 +148,12 @@ impl Worker {
     }
 
     /// Competes for the queue and runs its jobs, until `stopped` becomes true and they have ended.
-    pub(crate) async fn run(
-        self,
-        node: Arc<NodeState>,
-        raft: Arc<RaftStore>,
-        version: &'static str,
-        mut stopped: watch::Receiver<bool>,
-    ) {
-        let (queue, lock, worker) = (self.declaration.queue.name, self.lock(), Arc::new(self));
-        let shared = (Arc::clone(&worker), Arc::clone(&raft), stopped.clone());
-        let weak_node = Arc::downgrade(&node);
+    pub(crate) async fn run(self, host: JobHost, mut stopped: watch::Receiver<bool>) {
+        let queue = self.declaration.queue.name;
+        let lock = self.lock();
+        let worker = Arc::new(self);
+        let shared = (Arc::clone(&worker), Arc::clone(&host.raft), stopped.clone());
+        let weak_node = Arc::downgrade(&host.node);
         let start = move |start| {
             let node = weak_node.clone();
             let (worker, raft, stopped) = shared.clone();
@@ -182,6 +176,6 @@ impl Worker {
             release.send_replace(true);
         };
         let singleton = Singleton { lock, start: Arc::new(start) };
-        tokio::join!(singleton.run(node, raft, version, released), drain);
+        tokio::join!(singleton.run(host, released), drain);
     }
 }

@@ -13,11 +13,13 @@ pub(crate) mod time;
 pub mod write;
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Instant;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
+use hearth_node::transactions::scheduler::Scheduler;
 
 /// Input that is rejected unless the endpoint declares it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -40,6 +42,8 @@ pub struct RequestHead {
     pub headers: HeaderMap,
     /// Earliest time at which the client may have sent the request.
     pub sent_at: Instant,
+    /// Set while any key is busy, because a write may then have to wait for its turn.
+    pub scheduler: Option<Arc<Scheduler>>,
 }
 
 /// Request extension with the earliest possible send time. Present if the request may have waited
@@ -56,6 +60,7 @@ impl<S: Sync> FromRequestParts<S> for RequestHead {
             uri: std::mem::take(&mut parts.uri),
             headers: std::mem::take(&mut parts.headers),
             sent_at: sent,
+            scheduler: parts.extensions.remove(),
         })
     }
 }

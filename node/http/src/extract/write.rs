@@ -1,5 +1,6 @@
 //! Headers that every write accepts and returns.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
@@ -7,6 +8,7 @@ use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY
 use hearth_node::request::caller::{Caller, Idempotency};
 use hearth_node::request::problem::{Code, Problem};
 use hearth_node::server::parameters::parse_digits;
+use hearth_node::transactions::scheduler::{Scheduler, WritePermit};
 use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 
 use crate::extract::RequestHead;
@@ -51,6 +53,7 @@ pub struct WriteOptions {
     idempotency_key_age: Duration,
     /// The earliest time at which the client may have sent this attempt.
     pub(crate) sent_at: Instant,
+    scheduler: Option<Arc<Scheduler>>,
 }
 
 impl WriteOptions {
@@ -63,6 +66,7 @@ impl WriteOptions {
             idempotency_key: parse_idempotency_key(headers)?,
             idempotency_key_age: parse_key_age(headers)?,
             sent_at: head.sent_at,
+            scheduler: head.scheduler.clone(),
         })
     }
 
@@ -92,6 +96,7 @@ impl WriteOptions {
             age: self.idempotency_key_age,
             sent_at: self.sent_at,
         });
+        let _permit = self.wait_for_turn(caller, op).await;
         let written = caller.write(op, &mut self.context, idempotency).await?;
         let mut headers = data_headers(caller.store().await?, written.revision);
         if written.replayed {
@@ -122,7 +127,12 @@ impl WriteOptions {
             age: self.idempotency_key_age,
             sent_at: self.sent_at,
         });
+        let _permit = self.wait_for_turn(caller, op).await;
         caller.write_admitted(op, &self.context, idempotency).await
+    }
+
+    async fn wait_for_turn(&self, caller: &Caller, op: &Op) -> Option<WritePermit> {
+        self.scheduler.as_ref()?.admit(&caller.node, op).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client of a request, and its access to the store.
 
 use std::borrow::Cow;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use axum::extract::FromRequestParts;
@@ -90,6 +90,14 @@ impl Caller {
             bulk_permit: OnceLock::new(),
             is_enqueuer: false,
         }
+    }
+
+    /// Like [`Caller::new`], but fails if the node has stopped.
+    pub(crate) fn upgrade(
+        node: &Weak<NodeState>,
+        authorization: &Authorization,
+    ) -> Result<Self, Problem> {
+        Ok(Self::new(node.upgrade().ok_or_else(Problem::stopped)?, authorization.clone()))
     }
 
     pub fn requester(&self) -> Requester<'_> {

@@ -5,8 +5,7 @@
 //! then acts through a [`Caller`](caller::Caller), which authorizes keys, reserves memory from
 //! [`buffers`], passes [`admission`] control, and reads or writes. A failure is a
 //! [`Problem`](problem::Problem). Finishing the record writes the audit and access logs and applies
-//! the [`throttle`]. [`node_state`] holds the state that all requests share. An
-//! application's handlers act through a [`local_store`].
+//! the [`throttle`]. [`node_state`] holds the state that all requests share.
 //!
 //! **Invariants.** Memory is reserved before it is allocated. Every wait has a timeout. No
 //! principal gets more than its share of a [`budget`].
@@ -27,7 +26,6 @@ pub mod diagnostics;
 pub mod health;
 mod index_metrics;
 pub mod jobs;
-pub mod local_store;
 mod log_readers;
 pub mod metrics;
 pub mod node_state;

@@ -9,10 +9,10 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use hearth_monitoring::metrics::{counter, gauge_vec};
+use hearth_monitoring::metrics::gauge_vec;
 use hearth_monitoring::registry;
 use hearth_monitoring::traces::Tracer;
-use prometheus::{IntCounter, IntGaugeVec, Registry};
+use prometheus::{IntGaugeVec, Registry};
 use tokio::runtime::Handle;
 
 use crate::request::access::AccessControl;
@@ -27,8 +27,6 @@ use crate::request::declared_indexes::DeclaredIndexes;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::jobs::Jobs;
-use crate::request::local_store::chain::Chain;
-use crate::request::local_store::contention::Contention;
 use crate::request::log_readers::LogReaders;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
@@ -103,8 +101,6 @@ pub struct NodeState {
     pub public: Authorization,
     /// See [`Hosting`].
     pub application_runtime: Handle,
-    /// The runtime of consensus, on which the node was created.
-    pub(crate) runtime: Handle,
     /// Whether the application's setup, or the build of its indexes, has yet to finish.
     pub is_setting_up: AtomicBool,
     pub application_health: ApplicationHealth,
@@ -115,10 +111,6 @@ pub struct NodeState {
     pub openapi: OnceLock<bytes::Bytes>,
     /// Detects ongoing writes, which take priority over compute requests.
     write_activity: WriteActivity,
-    /// The application's transactions that wait for busy keys.
-    pub(crate) chain: Chain,
-    pub contention: Contention,
-    pub(crate) transaction_retries: IntCounter,
     /// The application's singletons and queues.
     pub jobs: Jobs,
     /// The open watch streams.
@@ -169,20 +161,12 @@ impl NodeState {
             application: Authorization::application(hearth_raft::APPLICATION_PRINCIPAL),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
-            runtime: Handle::current(),
             is_setting_up: AtomicBool::new(false),
             application_health: ApplicationHealth::register(&registry)?,
             indexes: DeclaredIndexes::default(),
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
-            chain: Chain::default(),
-            contention: Contention::default(),
-            transaction_retries: counter(
-                &registry,
-                "hearth_transaction_retries_total",
-                "Times that the closure of an application's transaction ran again.",
-            )?,
             jobs: Jobs::register(&registry)?,
             streams,
             diagnostics,

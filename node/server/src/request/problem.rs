@@ -75,6 +75,10 @@ impl Problem {
         }
     }
 
+    pub(crate) fn stopped() -> Self {
+        Self::new(Code::NoLeader, "this node is stopping or has stopped. Use another node")
+    }
+
     /// Returns the error for a store response that does not match the write, which indicates a bug.
     pub fn unexpected_response() -> Self {
         Self::new(Code::OutcomeUnknown, "the store returned an unexpected response type")

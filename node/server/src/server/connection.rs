@@ -21,7 +21,6 @@ use tower::Service;
 use crate::request::access::authentication::{Claimant, Secret, SecretCache};
 use crate::request::access::authorization::Authorization;
 use crate::request::buffers::ConnectionShare;
-use crate::request::local_store::LocalStore;
 use crate::request::problem::Problem;
 use crate::request::record::{Completion, RequestRecord};
 use crate::request::throttle::Throttle;
@@ -29,6 +28,7 @@ use crate::security::certificates::ClientCertificate;
 use crate::server::Server;
 use crate::server::body::UnreadBodySlot;
 use crate::server::pause_detector::ReadDelay;
+use crate::transactions::local_store::LocalStore;
 
 /// Idle timeouts near the connection limit, before and after the connection's first request.
 const PRESSURE_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -156,7 +156,9 @@ impl Connection {
     pub fn public_store(&self) -> Arc<LocalStore> {
         let (node, mut last) = (&self.server.node, self.public_store.lock());
         last.take_if(|store| Arc::strong_count(store) > 1 || store.has_written());
-        Arc::clone(last.get_or_insert_with(|| LocalStore::new(node, node.public.clone(), None)))
+        Arc::clone(last.get_or_insert_with(|| {
+            LocalStore::new(&self.server.scheduler, node.public.clone(), None)
+        }))
     }
 
     /// Returns the client's address, which a trusted proxy may have put in `headers`.

@@ -54,10 +54,12 @@ use crate::server::eviction::OpenConnections;
 use crate::server::hosts::AllowedHosts;
 use crate::server::proxies::TrustedProxies;
 use crate::server::request_id::new_request_id;
+use crate::transactions::scheduler::Scheduler;
 
 /// State shared by all connections of one listener.
 pub struct Server {
     pub node: Arc<NodeState>,
+    pub scheduler: Arc<Scheduler>,
     limits: RequestLimits,
     service: Service,
     /// Metrics for requests that are rejected before hyper has parsed them.
@@ -111,6 +113,7 @@ impl Server {
     /// Creates the server for a listener on `address`.
     pub fn new(
         node: Arc<NodeState>,
+        scheduler: Arc<Scheduler>,
         limits: RequestLimits,
         trust: TrustConfig,
         https: Option<Arc<HttpsAcceptor>>,
@@ -123,6 +126,7 @@ impl Server {
             connections: node.http_metrics.connections.clone(),
             unknown_route_metrics: node.http_metrics.for_route(UNKNOWN_ROUTE),
             node,
+            scheduler,
             limits,
             service,
             cors_origins: trust.cors_origins,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Backend, Progress};
+use crate::backend::{Backend, CommitOutcome, Progress};
 use crate::transaction::Transaction;
 use crate::transaction::snapshot::Snapshot;
 use crate::{Code, Error, Key, Outcome, Result, Store};
@@ -112,6 +112,7 @@ impl Store {
         .await
     }
 
+    /// The retry loop of every transaction. `key` is one that `body` is going to write.
     async fn run<R, E, F>(&self, key: Option<String>, body: F) -> Result<R, E>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
@@ -123,12 +124,14 @@ impl Store {
             conflicts: 0,
             run_time: Duration::ZERO,
             key,
+            is_queued: false,
             busy_key: None,
         };
         let mut deadline = None;
         loop {
             let snapshot = Snapshot::new(Arc::clone(backend).begin(progress.clone()).await?);
-            let (tx, started) = (Transaction { snapshot, writes: <_>::default() }, Instant::now());
+            let tx = Transaction { snapshot, writes: <_>::default() };
+            let started = Instant::now();
             let result = tokio::select! {
                 biased;
                 result = IN_CLOSURE.scope((), body.clone()(&tx)) => Some(result),
@@ -137,12 +140,14 @@ impl Store {
             };
             progress.run_time = started.elapsed();
             progress.busy_key = tx.snapshot.newest_read();
-            let last_reads =
-                deadline.filter(|it| *it < Instant::now()).map(|_| tx.snapshot.describe_reads());
-            if let Some(result) = result
-                && tx.finish(result.is_ok()).await?
-            {
-                return result;
+            let is_last = deadline.is_some_and(|deadline| deadline < Instant::now());
+            let last_reads = is_last.then(|| tx.snapshot.describe_reads());
+            if let Some(result) = result {
+                match tx.finish(result.is_ok()).await? {
+                    CommitOutcome::Committed => return result,
+                    CommitOutcome::Conflict => {}
+                    CommitOutcome::Busy => progress.is_queued = true,
+                }
             }
             progress.conflicts += 1;
             deadline.get_or_insert_with(|| Instant::now() + RETRY_TIME_MAX);
@@ -154,8 +159,8 @@ impl Store {
 }
 
 impl Transaction {
-    /// Ends the attempt, and returns whether its result is valid.
-    async fn finish(self, should_commit: bool) -> Result<bool> {
+    /// Ends the attempt. Even an error of the closure is valid only if its reads are.
+    async fn finish(self, should_commit: bool) -> Result<CommitOutcome> {
         let Self { snapshot, writes } = self;
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
@@ -166,7 +171,7 @@ impl Transaction {
             {
                 let result = snapshot.commit(operations, enqueued).await;
                 let may_have_committed = match &result {
-                    Ok(is_committed) => *is_committed,
+                    Ok(outcome) => *outcome == CommitOutcome::Committed,
                     Err(error) => error.outcome() == Outcome::Unknown,
                 };
                 if let Some(loss) = loss.filter(|_| may_have_committed) {
@@ -176,8 +181,8 @@ impl Transaction {
             }
             Ok(_) => snapshot.validate().await,
             Err(error) => match snapshot.validate().await? {
-                true => Err(error),
-                false => Ok(false),
+                CommitOutcome::Committed => Err(error),
+                outcome => Ok(outcome),
             },
         }
     }

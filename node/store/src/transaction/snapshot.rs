@@ -12,7 +12,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Attempt, Commit, KeyRange, OnceRequest, Operation, PageRequest, UnnamedEntry,
+    Attempt, Commit, CommitOutcome, KeyRange, OnceRequest, Operation, PageRequest, ReadSet,
+    UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
@@ -26,14 +27,14 @@ const NAMED_READS_MAX: usize = 3;
 /// The store as an attempt sees it, without the attempt's own writes.
 pub(super) struct Snapshot {
     attempt: Box<dyn Attempt>,
-    reads: Mutex<ReadSet>,
+    reads: Mutex<Reads>,
     abandoned: Notify,
     /// Shared by the reads in progress.
     reading: Arc<()>,
 }
 
 #[derive(Default)]
-struct ReadSet {
+struct Reads {
     keys: BTreeMap<String, Option<UnnamedEntry>>,
     /// The number of keys in each range.
     ranges: BTreeMap<KeyRange, u64>,
@@ -164,32 +165,32 @@ impl Snapshot {
         newest.map(|it| it.0).or(reads.ranges.keys().next().map(|range| &range.prefix)).cloned()
     }
 
-    /// Applies `operations` if the reads are still valid, and returns whether they were.
+    /// Applies `operations` if the reads are still valid.
     pub(super) async fn commit(
         self,
         operations: Vec<Operation>,
         enqueued: BTreeSet<String>,
-    ) -> Result<bool> {
+    ) -> Result<CommitOutcome> {
         match self.reads.into_inner().into_commit(operations, enqueued) {
             Ok(commit) => self.attempt.commit(commit).await,
             // The excess may be due to writes that never commit.
-            Err(_) if self.attempt.is_speculative() => Ok(false),
+            Err(_) if self.attempt.is_speculative() => Ok(CommitOutcome::Conflict),
             Err(error) => Err(error),
         }
     }
 
-    /// Returns whether the reads were valid at some moment of the transaction.
-    pub(super) async fn validate(self) -> Result<bool> {
+    /// Checks that the reads were valid at some moment of the transaction.
+    pub(super) async fn validate(self) -> Result<CommitOutcome> {
         self.reads.lock().once_record = None;
         if self.attempt.is_speculative() {
             self.commit(Vec::new(), BTreeSet::new()).await
         } else {
-            Ok(true)
+            Ok(CommitOutcome::Committed)
         }
     }
 }
 
-impl ReadSet {
+impl Reads {
     fn into_commit(self, operations: Vec<Operation>, enqueued: BTreeSet<String>) -> Result<Commit> {
         let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
         check_reads(self.ranges.len())?;
@@ -206,8 +207,7 @@ impl ReadSet {
         let read = keys.iter().map(|(key, _)| key.len()).chain(self.ranges.keys().map(range_bytes));
         check_limit("bytes to commit", written.chain(read).sum(), TRANSACTION_BYTES_MAX)?;
         Ok(Commit {
-            keys,
-            ranges: self.ranges.into_iter().collect(),
+            reads: ReadSet { keys, ranges: self.ranges.into_iter().collect() },
             operations,
             enqueued,
             once_record: self.once_record,

@@ -145,6 +145,13 @@ impl RaftStore {
         self.router.leadership.borrow().leader_id()
     }
 
+    /// Waits until this node no longer takes the member `id` for the leader.
+    pub async fn wait_for_leader_change(&self, id: u64) {
+        let mut leadership = self.router.leadership.clone();
+        // An error means that Raft has stopped, so there is no leader.
+        drop(leadership.wait_for(|leadership| leadership.leader_id() != Some(id)).await);
+    }
+
     /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Arc<Member>> {
         self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))

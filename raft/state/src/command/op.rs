@@ -357,6 +357,18 @@ impl Op {
         Self::EndSession { session, expired: false }
     }
 
+    /// Returns the keys that a put, delete, addition or transaction can change.
+    pub fn written_keys(&self) -> Vec<KeyRange> {
+        match self {
+            Self::Put { key, .. } | Self::Delete { key, .. } | Self::Add { key, .. } => {
+                vec![KeyRange::single(key.clone())]
+            }
+            Self::DeletePrefix { prefix } => vec![KeyRange::prefix(prefix.clone())],
+            Self::Txn(txn) => txn.all_ops().into_iter().flat_map(TxnOp::written_keys).collect(),
+            _ => Vec::new(),
+        }
+    }
+
     /// Returns the IDs of the sessions that the operation names, in either branch of a transaction.
     pub fn session_ids(&self) -> Vec<u64> {
         match self {
@@ -605,6 +617,20 @@ impl TxnOp {
             Self::Delete { .. } | Self::DeleteRange { .. } => true,
             Self::Get { .. } | Self::Range(_) => false,
             Self::Txn(txn) => !txn.is_read_only(),
+        }
+    }
+
+    /// Returns the keys that the operation can change.
+    pub fn written_keys(&self) -> Vec<KeyRange> {
+        match self {
+            Self::Put { key, .. }
+            | Self::PutKeepingExpiry { key, .. }
+            | Self::Set { key, .. }
+            | Self::Add { key, .. }
+            | Self::Delete { key } => vec![KeyRange::single(key.clone())],
+            Self::DeleteRange { range, .. } => vec![range.clone()],
+            Self::Get { .. } | Self::Range(_) => Vec::new(),
+            Self::Txn(txn) => txn.all_ops().into_iter().flat_map(Self::written_keys).collect(),
         }
     }
 

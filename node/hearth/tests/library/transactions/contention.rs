@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -214,6 +214,72 @@ async fn fast_writers_do_not_starve_a_slow_closure() -> Result<()> {
     });
     tokio::select! {
         result = increment(cluster.store(1), Arc::default()) => panic!("{result:?}"),
+        result = slow => result,
+    }
+}
+
+/// Returns the most updates that committed during any one transaction, after the key became busy.
+async fn most_overtakers(stores: &[Store], writers: usize, run_time: Duration) -> Result<i64> {
+    const WARM_UP_UPDATES: usize = 2;
+
+    stores[0].put(BUSY, &0).await?;
+    let latest = AtomicI64::new(0);
+    let write = async |writer: usize| {
+        let mut overtakers = Vec::new();
+        for _ in 0..WARM_UP_UPDATES + 2 {
+            let before = latest.load(Ordering::Relaxed);
+            let update = stores[writer % stores.len()].transact(async |tx| -> Result<_> {
+                let next = tx.get(BUSY).await?.unwrap() + 1;
+                sleep(run_time).await;
+                tx.put(BUSY, &next);
+                Ok(next)
+            });
+            let written = update.await?;
+            latest.fetch_max(written, Ordering::Relaxed);
+            overtakers.push(written - before - 1);
+        }
+        Result::<_>::Ok(overtakers.split_off(WARM_UP_UPDATES))
+    };
+    let overtakers = try_join_all((0..writers).map(write)).await?;
+    Ok(overtakers.into_iter().flatten().max().unwrap())
+}
+
+/// Behind a lock, each of the other writers would commit once during a transaction.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn closures_of_any_speed_take_turns() -> Result<()> {
+    const WRITERS: i64 = 12;
+
+    let cluster = start(3, empty_app, &[]).await;
+    let stores = [0, 1, 2].map(|node| cluster.store(node));
+    for (nodes, run_time_ms) in [(1, 7), (3, 7), (3, 60)] {
+        let run_time = Duration::from_millis(run_time_ms);
+        let most =
+            most_overtakers(&stores[..nodes], usize::try_from(WRITERS).unwrap(), run_time).await?;
+        assert!(most < 2 * WRITERS, "{most} with {nodes} nodes and {run_time:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_through_the_api_do_not_starve_a_closure() -> Result<()> {
+    let cluster = start(3, empty_app, &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let remote = crate::backends::remote(&cluster, leader);
+    remote.put(BUSY, &0).await?;
+    let put = async || loop {
+        remote.put(BUSY, &0).await.unwrap();
+    };
+    let update = async || loop {
+        remote.add(BUSY, 1).await.unwrap();
+    };
+    let follower = cluster.store((leader + 1) % 3);
+    let slow = follower.transact(async |tx| {
+        add_extra(tx).await?;
+        sleep(Duration::from_millis(300)).await;
+        Ok(())
+    });
+    tokio::select! {
+        _ = async { tokio::join!(put(), put(), update(), update()) } => unreachable!(),
         result = slow => result,
     }
 }

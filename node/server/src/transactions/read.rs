@@ -6,9 +6,10 @@ use hearth_store::Entry;
 use hearth_store::backend::{Page, PageRequest};
 
 use crate::request::caller::{Caller, Consistency, ResultSize};
-use crate::request::local_store::convert::{key_text, new_entry, to_range_request};
-use crate::request::local_store::{LocalStore, should_retry};
 use crate::request::problem::Problem;
+use crate::transactions::convert::{key_text, new_entry, to_range_request};
+use crate::transactions::local_store::LocalStore;
+use crate::transactions::setup;
 
 /// A list of up to this length is probably shown to a user, and read again. Its values are cached.
 const CACHED_LIST_ENTRIES_MAX: usize = 128;
@@ -50,12 +51,8 @@ pub(super) async fn read_view(
     // Any view that includes a past revision has the same contents for it.
     let is_local = is_local || revision.is_some();
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
-    let (view, _) = loop {
-        match caller.read(consistency, revision).await {
-            Err(problem) if should_retry(&caller.node, &problem).await => {}
-            read => break read?,
-        }
-    };
+    let (view, _) =
+        setup::outlast_outage(&caller.node, || caller.read(consistency, revision)).await?;
     caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
     Ok(view)
 }

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use hearth_raft::{Condition, Key, State, TTL_MS_MAX, Txn, TxnOp};
 
 use crate::request::caller::Caller;
-use crate::request::local_store::convert::has_revision;
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
+use crate::transactions::convert::has_revision;
 
 pub(super) fn read_record(view: &State, key: &Key) -> Option<Bytes> {
     // An internal value is always inline.

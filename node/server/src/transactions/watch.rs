@@ -12,12 +12,12 @@ use hearth_store::{Error, Event};
 
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;
-use crate::request::local_store::convert::{key_text, new_entry};
-use crate::request::local_store::read::read_view;
-use crate::request::local_store::{LocalStore, new_caller, stopped};
 use crate::request::node_state::NodeState;
 use crate::request::problem::Problem;
 use crate::request::streams::StreamPermit;
+use crate::transactions::convert::{key_text, new_entry};
+use crate::transactions::local_store::LocalStore;
+use crate::transactions::read::read_view;
 
 /// Maximum number of events read from the history at once. They keep inline values in memory.
 const EVENT_BATCH_MAX: usize = 64;
@@ -35,7 +35,7 @@ impl LocalStore {
             watcher: open_watcher(&caller, range, EventId::end_of(after.unwrap_or(revision)))
                 .await?,
             access_changes: self.authorization.changes(&caller.node).boxed(),
-            node: self.node.clone(),
+            node: self.scheduler.node.clone(),
             authorization: self.authorization.clone(),
             events: VecDeque::new(),
             _permit: permit,
@@ -61,11 +61,11 @@ impl LocalWatch {
         let mut outcome = WatchOutcome::Events;
         loop {
             let (caller, range) =
-                (new_caller(&self.node, &self.authorization)?, self.watcher.range().clone());
+                (Caller::upgrade(&self.node, &self.authorization)?, self.watcher.range().clone());
             caller.authorize(Action::Read, "prefix", &range)?;
             match outcome {
                 WatchOutcome::Events => {}
-                WatchOutcome::Stopped => return Err(stopped().into()),
+                WatchOutcome::Stopped => return Err(Problem::stopped().into()),
                 // This waits for a leader, or reports the compaction.
                 WatchOutcome::Stale | WatchOutcome::Overflow => {
                     if outcome == WatchOutcome::Overflow {

@@ -1,0 +1,164 @@
+//! An attempt of a transaction: one run of its closure, whose reads all see one view.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use hearth_index::IndexDefinition;
+use hearth_raft::{Action, Key, KeyRange, RaftStore, RangePage, RangeRequest, View};
+use hearth_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
+
+use crate::request::admission::Work;
+use crate::request::budget::Permit;
+use crate::request::caller::Caller;
+use crate::request::problem::{Code, Problem};
+use crate::transactions::convert::{key_text, to_range, to_range_request};
+use crate::transactions::local_store::LocalStore;
+use crate::transactions::read::{page_bytes, read_entries, read_entry};
+use crate::transactions::scheduler::round::Slot;
+use crate::transactions::setup;
+
+/// Maximum number of pending writes in the ranges that an attempt counts. Each adds two conditions.
+const COUNTED_PENDING_KEYS_MAX: usize = 32;
+
+pub(super) struct LocalAttempt {
+    pub(super) store: Arc<LocalStore>,
+    pub(super) caller: Caller,
+    pub(super) view: View,
+    /// Set if the attempt is part of a round.
+    pub(super) slot: Option<Slot>,
+    /// Set otherwise. It bounds the number of views.
+    pub(super) permit: Option<Permit>,
+    /// The start of the closure.
+    pub(super) started: Instant,
+    /// The number of pending writes that were read.
+    pub(super) pending_reads: AtomicUsize,
+    /// Whether a query of the setup came too early. The commit then waits, without the view, and
+    /// makes the closure run again.
+    pub(super) awaits_indexes: AtomicBool,
+    /// The key of the record, if the request is an exactly-once one.
+    pub(super) once_key: OnceLock<Key>,
+}
+
+impl LocalAttempt {
+    pub(super) async fn begin(store: Arc<LocalStore>, progress: Progress) -> Result<Self, Problem> {
+        let caller = store.caller().await?;
+        let node = &caller.node;
+        let slot =
+            setup::outlast_outage(node, || store.scheduler.schedule(node, &progress)).await?;
+        let (permit, view) = match &slot {
+            Some(slot) => (None, slot.view.clone()),
+            None => {
+                let permit = caller.admit(Work::Read).await?;
+                let read =
+                    || async { Ok(RaftStore::linearizable_view(caller.store().await?).await?) };
+                (Some(permit), setup::outlast_outage(node, read).await?)
+            }
+        };
+        caller.check()?;
+        if let Some(fence) = &store.fence
+            && view.holds_lock(&fence.lock, fence.token) != Some(true)
+        {
+            return Err(Problem::new(Code::LockLost, "this instance of the job has lost its lock"));
+        }
+        Ok(Self {
+            store,
+            caller,
+            view,
+            slot,
+            permit,
+            started: Instant::now(),
+            pending_reads: 0.into(),
+            awaits_indexes: false.into(),
+            once_key: OnceLock::new(),
+        })
+    }
+
+    /// Ends the attempt, and releases its view.
+    pub(super) fn into_caller(self) -> Caller {
+        self.caller
+    }
+
+    async fn authorize_read(&self, range: &KeyRange) -> Result<(), Problem> {
+        self.caller.authorization.require(&self.caller.node, Action::Read, "key", range).await
+    }
+
+    pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
+        if !self.caller.authorization.is_application() {
+            self.authorize_read(&KeyRange::single(key)).await?;
+        }
+        if let Some(slot) = &self.slot {
+            let range = KeyRange::single(key);
+            if slot.pending.is_unknown(&range) {
+                return Err(slot.defer());
+            }
+            if let Some(value) = slot.pending.get(key) {
+                self.pending_reads.fetch_add(1, Ordering::Relaxed);
+                self.store.scheduler.mark_busy(range);
+                return Ok(value.map(|value| backend::entry((), value, u64::MAX, None)));
+            }
+        }
+        read_entry(&self.caller, (), self.view.pin(key)).await
+    }
+
+    pub(super) async fn list(&self, page: PageRequest) -> Result<Page, Problem> {
+        let request = to_range_request(&page);
+        let page = match page.range.definition()? {
+            Some(index) => self.index_page(&index, &page, &request).await?,
+            None => self.table_page(&request).await?,
+        };
+        let _reservation = self.caller.reserve(page_bytes(&request, &page)).await?;
+        read_entries(&self.caller, &request, page).await
+    }
+
+    async fn table_page(&self, request: &RangeRequest) -> Result<RangePage, Problem> {
+        self.authorize_read(&request.range).await?;
+        let inserted =
+            self.slot.as_ref().map_or(Ok(0), |slot| self.pending_inserts(slot, request))?;
+        let mut page = self.caller.store().await?.range(self.view.clone(), request.clone()).await?;
+        page.count = page.count.map(|count| count.saturating_add_signed(inserted));
+        Ok(page)
+    }
+
+    async fn index_page(
+        &self,
+        index: &IndexDefinition,
+        query: &PageRequest,
+        request: &RangeRequest,
+    ) -> Result<RangePage, Problem> {
+        self.authorize_read(&KeyRange::prefix(index.prefix())).await?;
+        let Some(page) = self.view.index_range(index.name(), request) else {
+            if setup::needs_indexes(&self.caller.node, &self.view) {
+                self.awaits_indexes.store(true, Ordering::Relaxed);
+            }
+            return Err(Problem::index_unavailable(&self.view, index.name()));
+        };
+        if let Some(slot) = &self.slot {
+            let mut read = query.remaining_range();
+            if let Some((last, _)) = page.records.last().filter(|_| page.has_more) {
+                read = read.through(key_text(last)?, request.reverse);
+            }
+            if slot.pending.affects(&self.view, index, &to_range(&read)) {
+                return Err(slot.defer());
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns the number of keys that the pending writes add to a counted range. Any other list must
+    /// wait for them, because it shows revisions.
+    fn pending_inserts(&self, slot: &Slot, request: &RangeRequest) -> Result<i64, Problem> {
+        if slot.pending.is_unknown(&request.range) {
+            return Err(slot.defer());
+        }
+        let mut inserts = 0;
+        for (key, value) in slot.pending.range(&request.range) {
+            let reads = self.pending_reads.fetch_add(1, Ordering::Relaxed);
+            if !request.count || reads >= COUNTED_PENDING_KEYS_MAX {
+                return Err(slot.defer());
+            }
+            inserts += i64::from(value.is_some()) - i64::from(self.view.get(key).is_some());
+        }
+        Ok(inserts)
+    }
+}

@@ -1,0 +1,68 @@
+//! Connects the typed `Store` of `hearthdb-store` to the modules beside this one.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use hearth_raft::once_key;
+use hearth_store::backend::{
+    Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
+    UnnamedEntry, Write, Written,
+};
+use hearth_store::{Entry, Result};
+
+use crate::transactions::attempt::LocalAttempt;
+use crate::transactions::local_store::LocalStore;
+use crate::transactions::{commit, once};
+
+impl Backend for LocalStore {
+    fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
+        Box::pin(async move { Ok(self.get(key, is_local).await?) })
+    }
+
+    fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
+        Box::pin(async move { Ok(self.list(request).await?) })
+    }
+
+    fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
+        Box::pin(async move { Ok(self.write(write).await?) })
+    }
+
+    fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
+        Box::pin(async move { Ok(self.watch(prefix, after).await?) })
+    }
+
+    fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>> {
+        Box::pin(async move {
+            Ok(Box::new(LocalAttempt::begin(self, progress).await?) as Box<dyn Attempt>)
+        })
+    }
+}
+
+impl Attempt for LocalAttempt {
+    fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
+        Box::pin(async move { Ok(self.get(key).await?) })
+    }
+
+    fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
+        Box::pin(async move { Ok(self.list(request).await?) })
+    }
+
+    fn cluster_clock_ms(&self) -> Option<u64> {
+        self.caller.node.store.get().map(|store| store.now_ms())
+    }
+
+    fn once_record(&self, request: &OnceRequest) -> Result<Option<Bytes>> {
+        Ok(once::read_record(&self.view, self.once_key.get_or_init(|| once_key(request.id))))
+    }
+
+    fn is_speculative(&self) -> bool {
+        self.pending_reads.load(Ordering::Relaxed) > 0
+            || self.awaits_indexes.load(Ordering::Relaxed)
+    }
+
+    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {
+        Box::pin(async move { Ok(commit::commit(*self, commit).await?) })
+    }
+}

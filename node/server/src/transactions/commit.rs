@@ -1,0 +1,147 @@
+//! Commits an attempt: checks its writes, and sends them in one command with its read set.
+
+use std::sync::atomic::Ordering;
+
+use hearth_raft::{Action, KeyRange, Op, QUEUE_PREFIX, Txn};
+use hearth_store::backend::{Commit, CommitOutcome, Operation};
+
+use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
+use crate::request::problem::{Code, Problem};
+use crate::transactions::attempt::LocalAttempt;
+use crate::transactions::convert::{to_range, to_txn_op};
+use crate::transactions::local_store::WriteKind;
+use crate::transactions::read_set::{guarded_keys, to_conditions};
+use crate::transactions::{once, setup};
+
+pub(super) async fn commit(
+    mut attempt: LocalAttempt,
+    commit: Commit,
+) -> Result<CommitOutcome, Problem> {
+    authorize(&mut attempt.caller, &commit).await?;
+    if attempt.awaits_indexes.load(Ordering::Relaxed)
+        || check_indexes(&attempt.caller, &commit).await.is_err()
+    {
+        // The wait may be long, so it must hold neither a view nor a slot.
+        let caller = attempt.into_caller();
+        setup::wait_for_indexes(&caller.node).await;
+        return check_indexes(&caller, &commit).await.map(|()| CommitOutcome::Conflict);
+    }
+    let writes = commit.operations.iter().map(written_keys);
+    if attempt.store.scheduler.must_queue(attempt.slot.as_ref(), attempt.started.elapsed(), writes)
+    {
+        return Ok(CommitOutcome::Busy);
+    }
+    send(attempt, commit).await
+}
+
+/// Fails unless the principal may make every write. New jobs are written as the application.
+async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> {
+    for operation in &commit.operations {
+        let keys = written_keys(operation);
+        if matches!(operation, Operation::Put { key, .. } if commit.enqueued.contains(key)) {
+            caller.is_enqueuer |= caller.authorize(Action::Write, "key", &keys).is_err();
+        } else {
+            caller.authorize_update("key", &keys).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Fails if a row would be missing from a declared index, or escape a unique one.
+async fn check_indexes(caller: &Caller, commit: &Commit) -> Result<(), Problem> {
+    let store = caller.store().await?;
+    for operation in &commit.operations {
+        if let Operation::Put { key, value, .. } = operation {
+            caller.node.indexes.check_put(store, key, value)?;
+        }
+    }
+    Ok(())
+}
+
+async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Problem> {
+    let cost = cost(&commit);
+    let Commit { reads, operations, once_record, .. } = commit;
+    let LocalAttempt { store, caller, view, slot, permit, once_key, .. } = attempt;
+    let kind = match (&once_record, operations.is_empty()) {
+        (Some(_), _) => WriteKind::ExactlyOnce,
+        (None, false) => WriteKind::Plain,
+        (None, true) => WriteKind::Validation,
+    };
+    let guarded = if slot.is_some() { guarded_keys(&reads)? } else { Vec::new() };
+    let mut txn = Txn {
+        conditions: to_conditions(reads, &view, slot.as_ref().map(|slot| &*slot.pending)),
+        then: operations.into_iter().map(to_txn_op).collect(),
+        or_else: Vec::new(),
+    };
+    drop((view, permit));
+    caller.pace(cost).await?;
+    if let Some(key) = once_key.into_inner() {
+        once::add_record(&caller, &mut txn, key, once_record).await?;
+    }
+    match store.send(caller, Op::Txn(txn), kind, slot, guarded).await {
+        Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
+        Ok(_) => Ok(CommitOutcome::Committed),
+        // The record keeps a repetition of the request from being applied again.
+        Err(problem)
+            if kind == WriteKind::ExactlyOnce && problem.code() == Code::OutcomeUnknown =>
+        {
+            Err(problem.with_retryable(true))
+        }
+        Err(problem) => Err(problem),
+    }
+}
+
+fn written_keys(operation: &Operation) -> KeyRange {
+    match operation {
+        Operation::Put { key, .. } | Operation::Delete { key } | Operation::Add { key, .. } => {
+            KeyRange::single(key)
+        }
+        Operation::DeleteRange(range) => to_range(range),
+    }
+}
+
+/// A worker's batch is never bulk for its number of rows. Ordinary writes add the jobs, so a worker
+/// that gave way to them would fall behind for as long as they last.
+pub(super) fn cost(commit: &Commit) -> Cost {
+    let is_move = |key: &String| key.starts_with(QUEUE_PREFIX) && !commit.enqueued.contains(key);
+    let costs = commit.operations.iter().map(|operation| match operation {
+        Operation::Put { key, value, .. } if is_move(key) => {
+            Cost::of_bytes(value.len()).0.saturating_sub(1)
+        }
+        Operation::Delete { key } if is_move(key) => 0,
+        Operation::Put { value, .. } => Cost::of_bytes(value.len()).0,
+        _ => 1,
+    });
+    Cost(costs.sum())
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_store::backend::Expiry;
+
+    use super::*;
+
+    #[test]
+    fn claims_of_small_jobs_are_not_paced() {
+        for (prefix, is_new, value_bytes, is_bulk) in [
+            (QUEUE_PREFIX, false, 100, false),
+            (QUEUE_PREFIX, false, 5000, true),
+            (QUEUE_PREFIX, true, 100, true),
+            ("rows/", false, 100, true),
+        ] {
+            let mut commit = Commit::default();
+            for job in 0..256 {
+                let (key, value) = (format!("{prefix}new/{job}"), vec![0; value_bytes].into());
+                commit.enqueued.extend(is_new.then(|| key.clone()));
+                commit.operations.push(Operation::Delete { key: format!("{prefix}old/{job}") });
+                commit.operations.push(Operation::Put { key, value, expiry: Expiry::Never });
+            }
+            assert_eq!(
+                cost(&commit) > Cost::ORDINARY_MAX,
+                is_bulk,
+                "{prefix} {is_new} {value_bytes}"
+            );
+        }
+    }
+}

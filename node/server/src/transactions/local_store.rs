@@ -1,0 +1,129 @@
+//! The backend of an application's [`Store`]: calls of the request layer, without HTTP.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use hearth_raft::Fence;
+use hearth_store::Store;
+use hearth_store::backend::Written;
+
+use crate::request::access::authorization::Authorization;
+use crate::request::caller::Caller;
+use crate::request::problem::{Outcome, Problem};
+use crate::transactions::scheduler::Scheduler;
+use crate::transactions::setup;
+
+tokio::task_local! {
+    /// The store of the request that this task handles.
+    static HANDLER_STORE: Arc<LocalStore>;
+}
+
+/// The store of one node, as one principal.
+pub struct LocalStore {
+    pub(super) scheduler: Arc<Scheduler>,
+    pub(super) authorization: Authorization,
+    /// The lock that every write and transaction requires.
+    pub(super) fence: Option<Fence>,
+    writes: WriteCounts,
+    /// The store that counts the writes of this one.
+    parent: Option<Arc<Self>>,
+}
+
+/// The consequence that a write has for a repetition of its request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum WriteKind {
+    /// It would be applied again.
+    Plain,
+    /// It would find its record.
+    ExactlyOnce,
+    /// None, because it only validates reads.
+    Validation,
+}
+
+/// Numbers of writes that were applied, may have been, or are in progress.
+#[derive(Default)]
+struct WriteCounts {
+    /// The transactions of exactly-once requests.
+    once: AtomicUsize,
+    other: AtomicUsize,
+}
+
+impl LocalStore {
+    pub fn new(
+        scheduler: &Arc<Scheduler>,
+        authorization: Authorization,
+        fence: Option<Fence>,
+    ) -> Arc<Self> {
+        let scheduler = Arc::clone(scheduler);
+        Arc::new(Self { scheduler, authorization, fence, writes: <_>::default(), parent: None })
+    }
+
+    /// Returns a store for another principal, whose writes count as writes of this one.
+    pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
+        Store::new(Arc::new(Self {
+            scheduler: Arc::clone(&self.scheduler),
+            authorization,
+            fence: None,
+            writes: <_>::default(),
+            parent: Some(Arc::clone(self)),
+        }))
+    }
+
+    /// Returns the typed interface to this backend.
+    pub fn store(self: Arc<Self>) -> Store {
+        Store::new(self)
+    }
+
+    /// Runs `handler`, and counts its writes through any other local store as writes of this one.
+    pub fn scope<F: Future>(self: Arc<Self>, handler: F) -> impl Future<Output = F::Output> {
+        HANDLER_STORE.scope(self, handler)
+    }
+
+    /// Returns whether any write through this store may have been applied.
+    pub fn has_written(&self) -> bool {
+        self.writes.once.load(Ordering::Relaxed) > 0 || !self.is_repeatable()
+    }
+
+    /// Returns whether a repetition of the request would apply none of these writes again.
+    pub fn is_repeatable(&self) -> bool {
+        self.writes.other.load(Ordering::Relaxed) == 0
+    }
+
+    /// Runs `write`, and counts it for [`LocalStore::has_written`] unless it has had no effect.
+    pub(super) async fn count_write(
+        &self,
+        kind: WriteKind,
+        write: impl Future<Output = Result<Written, Problem>>,
+    ) -> Result<Written, Problem> {
+        let handler = HANDLER_STORE.try_with(Arc::clone).ok();
+        let counts = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
+        let count = match kind {
+            WriteKind::Plain => Some(&counts.other),
+            WriteKind::ExactlyOnce => Some(&counts.once),
+            WriteKind::Validation => None,
+        };
+        // Counted first, because the handler may drop this future, or fail while it is pending.
+        count.map(|count| count.fetch_add(1, Ordering::Relaxed));
+        let result = write.await;
+        let has_no_effect = match &result {
+            Ok(written) => written.is_conflict,
+            Err(problem) => problem.outcome() == Outcome::NotApplied,
+        };
+        if has_no_effect {
+            count.map(|count| count.fetch_sub(1, Ordering::Relaxed));
+        }
+        result
+    }
+
+    pub(super) async fn caller(&self) -> Result<Caller, Problem> {
+        let node = &self.scheduler.node;
+        let caller = Caller::upgrade(node, &self.authorization)?;
+        if caller.node.store.get().is_some() {
+            return Ok(caller);
+        }
+        // The wait must not keep the node alive.
+        drop(caller);
+        Box::pin(setup::wait_for_store(node)).await;
+        Caller::upgrade(node, &self.authorization)
+    }
+}

@@ -1,0 +1,79 @@
+//! Turns the reads of an attempt into the conditions of its commit.
+//!
+//! | Read | Condition |
+//! |---|---|
+//! | A key | It has the same revision, or is still absent. |
+//! | A range of keys or of an index | It has as many entries, and none is newer than the view. |
+//! | A [pending write](super::scheduler::pending_writes) | The key has that value. |
+//!
+//! The state machine evaluates them in `raft/state/src/state/txn_path.rs`.
+
+use std::collections::BTreeMap;
+
+use hearth_raft::{Condition, Key, KeyRange, Predicate, State};
+use hearth_store::backend::ReadSet;
+
+use crate::request::problem::Problem;
+use crate::transactions::convert::{has_revision, to_range};
+use crate::transactions::scheduler::pending_writes::PendingWrites;
+
+/// Returns the conditions under which `reads` of `view` and the `pending` writes are still valid.
+pub(super) fn to_conditions(
+    reads: ReadSet,
+    view: &State,
+    pending: Option<&PendingWrites>,
+) -> Vec<Condition> {
+    let mut conditions = Vec::new();
+    let mut pending_reads = BTreeMap::new();
+    for (key, revision) in reads.keys {
+        if let Some(value) = pending.and_then(|pending| pending.get(&key)) {
+            pending_reads.insert(Key::from(key), value);
+        } else if conditions.is_empty() {
+            // An import may give a key another value with the same revision. A condition on any
+            // range detects that.
+            conditions.push(is_unchanged(view, KeyRange::single(key)));
+        } else {
+            conditions.push(Condition { key: key.into(), predicate: has_revision(revision) });
+        }
+    }
+    for (read, count) in reads.ranges {
+        let range = to_range(&read);
+        // The read would have been deferred if a pending write affected it.
+        if let Some(index) = read.index {
+            let revision = view.revision();
+            let predicate = Predicate::IndexUnchanged { index, end: range.end, revision, count };
+            conditions.push(Condition { key: range.start, predicate });
+            continue;
+        }
+        let mut rest = range.clone();
+        for (key, value) in pending.iter().flat_map(|pending| pending.range(&range)) {
+            conditions.push(is_unchanged(view, rest.before(key)));
+            pending_reads.insert(key.clone(), value.clone());
+            rest = rest.after(key);
+        }
+        conditions.push(is_unchanged(view, rest));
+    }
+    // Their revisions are not known yet, and the closure has seen nothing but their values.
+    conditions.extend(pending_reads.into_iter().map(|(key, value)| Condition {
+        key,
+        predicate: value.map_or(has_revision(None), Predicate::Value),
+    }));
+    conditions
+}
+
+fn is_unchanged(view: &State, range: KeyRange) -> Condition {
+    let revision = view.revision();
+    let count = view.count_client_keys(&range);
+    let predicate = Predicate::Unchanged { end: range.end, revision, count };
+    Condition { key: range.start, predicate }
+}
+
+/// Returns the keys whose writers can cause a conflict. For an index, that is its whole table.
+pub(super) fn guarded_keys(reads: &ReadSet) -> Result<Vec<KeyRange>, Problem> {
+    let keys = reads.keys.iter().map(|(key, _)| Ok(KeyRange::single(key)));
+    let ranges = reads.ranges.iter().map(|(range, _)| match range.definition()? {
+        Some(index) => Ok(KeyRange::prefix(index.prefix())),
+        None => Ok(to_range(range)),
+    });
+    keys.chain(ranges).collect()
+}

@@ -1,0 +1,72 @@
+//! Makes the calls of the application's setup wait for the cluster, instead of fail.
+//!
+//! A setup runs while its cluster may still be forming, and an error would leave the node without
+//! its application until the next restart.
+
+use std::sync::Weak;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hearth_raft::State;
+use tokio::time::sleep;
+
+use crate::request::health::wait_until_ready;
+use crate::request::node_state::NodeState;
+use crate::request::problem::{Code, Outcome, Problem};
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+fn is_running(node: &NodeState) -> bool {
+    node.is_setting_up.load(Ordering::Relaxed) && !node.is_stopping() && !node.store.is_compute_only
+}
+
+/// During the setup, waits until the store is open.
+pub(super) async fn wait_for_store(node: &Weak<NodeState>) {
+    if node.upgrade().is_some_and(|node| is_running(&node) && node.store.get().is_none()) {
+        wait_until_ready(node, &["disk"]).await;
+    }
+}
+
+/// Runs `call`. During the setup, repeats it for as long as it fails for lack of a leader.
+pub(super) async fn outlast_outage<T, F>(
+    node: &NodeState,
+    call: impl Fn() -> F,
+) -> Result<T, Problem>
+where
+    F: Future<Output = Result<T, Problem>>,
+{
+    let mut may_have_applied = false;
+    loop {
+        let problem = match call().await {
+            Ok(value) => return Ok(value),
+            Err(problem) => problem,
+        };
+        let is_outage = matches!(problem.code(), Code::NoLeader | Code::OutcomeUnknown);
+        if !(is_outage && problem.is_retryable() && is_running(node)) {
+            return Err(if may_have_applied { problem.with_unknown_outcome() } else { problem });
+        }
+        may_have_applied |= problem.outcome() == Outcome::Unknown;
+        // Boxed, so that it does not enlarge the future of every call.
+        Box::pin(sleep(RETRY_DELAY)).await;
+    }
+}
+
+/// Returns whether the setup is running, and one of its indexes is not ready in `view`.
+pub(super) fn needs_indexes(node: &NodeState, view: &State) -> bool {
+    is_running(node) && node.indexes.is_pending(view)
+}
+
+/// During the setup, waits until the declared indexes are ready, as after an upgrade or a drop.
+pub(super) async fn wait_for_indexes(node: &NodeState) {
+    let must_wait =
+        || node.store.get().is_some_and(|store| needs_indexes(node, &store.unchecked_view()));
+    if must_wait() {
+        tracing::warn!(
+            "the setup waits for its indexes. See hearth index list. During an upgrade, upgrade \
+             every member, then run hearth cluster upgrade --commit"
+        );
+    }
+    while must_wait() {
+        Box::pin(sleep(RETRY_DELAY)).await;
+    }
+}

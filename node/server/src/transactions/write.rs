@@ -1,0 +1,119 @@
+//! Sends writes to the leader, until their outcome is known.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_raft::{CommittedWrite, IdempotencyKey, KeyRange, Op, Reply, TxnResult, WriteContext};
+use hearth_store::backend::{SequencedKey, Write, Written};
+
+use crate::audit;
+use crate::request::caller::{Caller, Idempotency};
+use crate::request::pacer::Cost;
+use crate::request::problem::{Code, Outcome, Problem};
+use crate::transactions::convert::{to_op, to_written};
+use crate::transactions::local_store::{LocalStore, WriteKind};
+use crate::transactions::scheduler::round::Slot;
+use crate::transactions::setup;
+
+impl LocalStore {
+    /// Applies a write that is not part of a transaction.
+    pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
+        let caller = self.caller().await?;
+        let node = &caller.node;
+        let (Write::Put { key, .. } | Write::Delete { key, .. } | Write::Add { key, .. }) = &write;
+        // As in the HTTP API, a write needs both permissions, because its result reveals data.
+        caller.authorize_update("key", &KeyRange::single(key)).await?;
+        if let Write::Put { value, .. } = &write {
+            let store = caller.store().await?;
+            if node.indexes.check_put(store, key, value).is_err() {
+                setup::wait_for_indexes(node).await;
+                node.indexes.check_put(store, key, value)?;
+            }
+            caller.pace(Cost::of_bytes(value.len())).await?;
+        }
+        let op = to_op(write);
+        let slot = setup::outlast_outage(node, || self.scheduler.schedule_write(node, &op)).await?;
+        self.send(caller, op, WriteKind::Plain, slot, Vec::new()).await
+    }
+
+    /// Applies `op` once, under this store's fence. With a `slot`, it is sent with that round, and
+    /// `guarded` are the keys that its conditions depend on.
+    pub(super) async fn send(
+        &self,
+        caller: Caller,
+        op: Op,
+        kind: WriteKind,
+        slot: Option<Slot>,
+        guarded: Vec<KeyRange>,
+    ) -> Result<Written, Problem> {
+        let fences = Vec::from_iter(self.fence.clone());
+        let context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
+        let op = Arc::new(op);
+        let send = Box::pin(apply(caller, Arc::clone(&op), context));
+        let write = async {
+            match slot {
+                Some(slot) => slot.submit(op, guarded, send).await,
+                None => send.await,
+            }
+        };
+        self.count_write(kind, write).await
+    }
+}
+
+async fn apply(caller: Caller, op: Arc<Op>, context: WriteContext) -> Result<Written, Problem> {
+    let written = write_in_sequence(&caller, &op, &context).await;
+    audit_range_deletes(&caller, &op, &written);
+    let written = written?;
+    to_written(written.reply, written.revision)
+}
+
+/// Audits a transaction whose range deletes have removed keys, or may have.
+fn audit_range_deletes(caller: &Caller, op: &Op, written: &Result<CommittedWrite, Problem>) {
+    let Op::Txn(txn) = op else { return };
+    let has_deleted =
+        |result: &TxnResult| matches!(result, TxnResult::RangeDeleted { keys: 1.., .. });
+    let revision = match written {
+        Ok(CommittedWrite { reply: Reply::Txn(reply), revision, .. })
+            if reply.results.iter().any(has_deleted) =>
+        {
+            Some(*revision)
+        }
+        Err(problem) if problem.outcome() == Outcome::Unknown => None,
+        _ => return,
+    };
+    if let Some(ranges) = audit::deleted_ranges(&txn.then) {
+        audit::record_range_delete(caller.principal_name(), &ranges, revision);
+    }
+}
+
+/// Writes with a key of its own. If the idempotency table has no room for one, it is better to risk
+/// an unknown outcome than to refuse the write.
+async fn write_in_sequence(
+    caller: &Caller,
+    op: &Op,
+    context: &WriteContext,
+) -> Result<CommittedWrite, Problem> {
+    let key = SequencedKey::acquire();
+    match write_with_key(caller, op, context, Some(key.as_str())).await {
+        // The application's retry would have another key.
+        Err(problem) if problem.outcome() == Outcome::Unknown => Err(problem.with_retryable(false)),
+        Err(problem) if problem.code() == Code::IdempotencyFull => {
+            write_with_key(caller, op, context, None).await
+        }
+        result => result,
+    }
+}
+
+async fn write_with_key(
+    caller: &Caller,
+    op: &Op,
+    context: &WriteContext,
+    key: Option<&str>,
+) -> Result<CommittedWrite, Problem> {
+    let key = key.map(str::parse::<IdempotencyKey>).transpose();
+    let key = key.map_err(|reason| Problem::new(Code::InvalidRequest, reason))?;
+    let sent_at = Instant::now();
+    let idempotency = key.as_ref().map(|key| Idempotency { key, age: Duration::ZERO, sent_at });
+    let write = || async move { caller.write(op, &mut context.clone(), idempotency).await };
+    setup::outlast_outage(&caller.node, write).await
+}
