@@ -58,6 +58,14 @@ pub fn hosted() -> Result<PathBuf> {
     locate(&hearthd()?.with_file_name("examples/hosted")).context("build with --examples")
 }
 
+/// Returns the path of the example `ledger`. See [`crate::ledger`].
+///
+/// # Errors
+/// Fails if it or [`hearthd`] does not exist.
+pub fn ledger() -> Result<PathBuf> {
+    locate(&hearthd()?.with_file_name("examples/ledger")).context("build with --examples")
+}
+
 fn locate(program: &Path) -> Result<PathBuf> {
     program.canonicalize().with_context(|| {
         format!(

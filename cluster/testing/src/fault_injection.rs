@@ -17,6 +17,7 @@ use rustix::process::Signal;
 
 use crate::data_files::VALUE_FILE_PREFIX;
 use crate::http::{Client, Outcome};
+use crate::ledger::Customers;
 use crate::overwrites::Overwrites;
 use crate::power_loss::Disk;
 use crate::power_loss::rules::Loss;
@@ -24,6 +25,8 @@ use crate::power_loss::trigger::Trigger;
 use crate::workload::{Workload, WriteHistory, WriteMix};
 use crate::{Cluster, Options, wait};
 
+/// The number of orders that precede a fault, if the cluster runs [`crate::ledger`].
+const ORDERS_MIN: usize = 20;
 /// Maximum number of injections per trial. Each round of writes uses a different letter as its key
 /// prefix.
 pub const INJECTIONS_MAX: usize = 20;
@@ -159,6 +162,13 @@ impl Trial {
         let writes =
             Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
         self.overwrites.start();
+        let has_orders = injection.phase != Phase::Idle;
+        let customers = has_orders.then(|| Customers::start(&self.cluster, &name)).flatten();
+        if let Some(customers) = &customers
+            && injection.phase != Phase::Bootstrap
+        {
+            customers.wait_acknowledged(ORDERS_MIN).await?;
+        }
         self.interrupted_step = None;
         let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
@@ -170,6 +180,9 @@ impl Trial {
             self.write_history.merge(writes.stop().await?);
         }
         self.overwrites.stop().await?;
+        if let Some(customers) = customers {
+            customers.finish(&self.cluster).await?;
+        }
         self.check().await?;
         Ok(self.write_history.count(Outcome::Acknowledged) - acknowledged_before)
     }

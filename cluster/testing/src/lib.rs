@@ -28,6 +28,7 @@ pub mod fault_injection;
 pub mod fault_sweep;
 pub mod golden;
 pub mod http;
+pub mod ledger;
 pub mod load;
 pub mod machine;
 pub mod membership;

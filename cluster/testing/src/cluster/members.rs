@@ -59,6 +59,7 @@ impl Cluster {
             flags: options.flags,
             token: None,
             etcd_api: options.etcd_api,
+            ledger: options.ledger,
             forbids_corruption: false,
             directory,
         };
@@ -107,6 +108,8 @@ impl Cluster {
         if self.etcd_api {
             arguments.extend(["--etcd-listen".to_owned(), etcd.to_string()]);
         }
+        let application = self.ledger.then(address::free_address).transpose()?;
+        arguments.extend(application.map(|address| format!("--app-listen={address}")));
         arguments.extend(self.flags.iter().cloned());
         let log = self.directory().join(format!("{name}.log"));
         Ok(Node {
@@ -119,9 +122,10 @@ impl Cluster {
             data_dir,
             log,
             client: Client::new(http).with_token(self.token),
+            application: application.map(Client::new),
             arguments,
             environment: Vec::new(),
-            program: None,
+            program: self.ledger.then(binary::ledger).transpose()?,
             process: None,
             volume: None,
             disk: None,

@@ -43,6 +43,7 @@ pub struct Cluster {
     token: Option<&'static str>,
     /// Whether the nodes serve the etcd API.
     pub(crate) etcd_api: bool,
+    ledger: bool,
     /// Whether waiting for a node fails once it has found corrupt data at startup. A crash must not
     /// cause any, and the node's own repair would hide it.
     pub(crate) forbids_corruption: bool,

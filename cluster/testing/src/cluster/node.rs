@@ -38,6 +38,8 @@ pub struct Node {
     pub log: PathBuf,
     /// HTTP client for this node.
     pub client: Client,
+    /// HTTP client for its application, with the option [`ledger`](super::options::Options::ledger).
+    pub application: Option<Client>,
     /// Command-line arguments.
     pub arguments: Vec<String>,
     /// Additional environment variables.

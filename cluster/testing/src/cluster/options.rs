@@ -30,6 +30,8 @@ pub struct Options {
     pub authentication: bool,
     /// Whether the nodes serve the etcd API. See [`etcd`](super::node::Node::etcd).
     pub etcd_api: bool,
+    /// Whether the nodes also run the application of [`crate::ledger`].
+    pub ledger: bool,
 }
 
 /// The kind of network between the nodes.
@@ -95,6 +97,7 @@ impl Default for Options {
             network: NetworkMode::default(),
             authentication: false,
             etcd_api: false,
+            ledger: false,
         }
     }
 }

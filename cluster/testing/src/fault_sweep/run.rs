@@ -18,6 +18,7 @@ use crate::cluster::READY_TIMEOUT;
 use crate::cluster::options::STABLE_LEADER_FLAGS;
 use crate::data_files::copy_directory;
 use crate::http::{Client, metric_sum};
+use crate::ledger::{self, Order, Receipt};
 use crate::process::{self, Process, log_tail};
 use crate::{Cluster, Options, binary, wait};
 
@@ -47,6 +48,7 @@ pub(super) struct Run {
     pub(super) cluster: Cluster,
     pub(super) injector: Injector,
     pub(super) values: Values,
+    receipts: Vec<Receipt>,
     /// Whether a process has exited because of the fault.
     pub(super) has_restarted: bool,
     has_fault: bool,
@@ -55,9 +57,10 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// Prepares a stopped node without data.
-    pub(super) fn new(fault: Option<&Fault>) -> Result<Self> {
-        let mut cluster = Cluster::prepare(Options::new(1).flags(STABLE_LEADER_FLAGS))?;
+    /// Prepares a stopped node without data. See [`Options::ledger`].
+    pub(super) fn new(fault: Option<&Fault>, ledger: bool) -> Result<Self> {
+        let options = Options { ledger, ..Options::new(1).flags(STABLE_LEADER_FLAGS) };
+        let mut cluster = Cluster::prepare(options)?;
         for flag in FLAGS {
             cluster.add_flag(LEADER, flag);
         }
@@ -65,6 +68,7 @@ impl Run {
             injector: Injector::new(cluster.directory(), fault.cloned()),
             cluster,
             values: Values::new(),
+            receipts: Vec::new(),
             has_restarted: false,
             has_fault: fault.is_some(),
             target: None,
@@ -197,6 +201,18 @@ impl Run {
         Ok(())
     }
 
+    /// Places an order in each series of the ledger.
+    pub(super) async fn place_orders(&mut self) -> Result<()> {
+        let application = self.cluster.node(LEADER).application.clone().context("no ledger")?;
+        for series in ledger::SERIES {
+            let order = Order::new("sweep", series, self.receipts.len().to_string());
+            let send = async |_: &Client| order.send(&application).await;
+            let receipt = self.retry(LEADER, "an order", send).await?;
+            self.receipts.push(receipt);
+        }
+        Ok(())
+    }
+
     /// Deletes the keys with `prefix`.
     pub(super) async fn delete(&mut self, prefix: &str) -> Result<()> {
         self.values.retain(|key, _| !key.starts_with(prefix));
@@ -218,6 +234,12 @@ impl Run {
             let field = |name| item[name].as_str().context(name);
             let value = String::from_utf8(BASE64_STANDARD.decode(field("value")?)?)?;
             found.insert(field("key")?.to_owned(), value);
+        }
+        if let Some(application) = self.cluster.node(node).application.clone() {
+            let receipts = self.receipts.clone();
+            let audit = async |_: &Client| ledger::audit(&application, &receipts).await;
+            self.retry(node, "the orders are shipped", audit).await??;
+            found.retain(|key, _| !key.starts_with("ledger/") && !key.starts_with("hearth/"));
         }
         let mut keys = found.keys().chain(self.values.keys());
         let wrong = keys.find(|key| found.get(*key) != self.values.get(*key));

@@ -54,6 +54,8 @@ pub enum Stage {
     Backup,
     /// `hearthd restore` creates a data directory from a backup.
     Restore,
+    /// An application commits exactly-once transactions on an indexed table, and runs their jobs.
+    Application,
 }
 
 impl Stage {
@@ -62,7 +64,7 @@ impl Stage {
         match self {
             Self::Bootstrap => ("create", "identity"),
             Self::Restart => ("read", "base-"),
-            Self::Checkpoint => ("sync", "journal"),
+            Self::Checkpoint | Self::Application => ("sync", "journal"),
             Self::Collection => ("remove", "values-"),
             Self::Compaction => ("write", "base-"),
             Self::LogRotation => ("remove", ".wal"),
@@ -109,7 +111,7 @@ pub(super) struct Scenario {
 impl Scenario {
     /// Runs a node without faults, and saves its states.
     pub(super) async fn prepare() -> Result<Self> {
-        let mut run = Run::new(None)?;
+        let mut run = Run::new(None, false)?;
         let prepared = Self::save_states(&mut run).await;
         run.cluster.with_log_tails(prepared)
     }
@@ -185,7 +187,7 @@ impl Scenario {
         stage: Stage,
         fault: Option<&Fault>,
     ) -> Result<(Outcome, Vec<Call>)> {
-        let mut run = Run::new(fault)?;
+        let mut run = Run::new(fault, stage == Stage::Application)?;
         let checked = async {
             let node = self.run_stage(stage, &mut run).await?;
             run.end_fault().await?;
@@ -205,7 +207,7 @@ impl Scenario {
     /// Performs the steps of `stage`. Returns the node that must now have all values.
     async fn run_stage(&self, stage: Stage, run: &mut Run) -> Result<usize> {
         let saved = match stage {
-            Stage::Bootstrap | Stage::Restore => None,
+            Stage::Bootstrap | Stage::Restore | Stage::Application => None,
             Stage::Checkpoint | Stage::Collection => Some(&self.three_value_files),
             Stage::Compaction => Some(&self.long_journals),
             Stage::LogRotation => Some(&self.long_log),
@@ -235,6 +237,14 @@ impl Scenario {
                     run.put(prefix, 2, bytes).await?;
                     run.wait_checkpoint(LEADER).await?;
                 }
+            }
+            Stage::Application => {
+                start_idle_target(run).await?;
+                for _ in 0..2 {
+                    run.place_orders().await?;
+                    run.verify(LEADER).await?;
+                }
+                run.wait_checkpoint(LEADER).await?;
             }
             Stage::Collection => {
                 start_idle_target(run).await?;

@@ -7,7 +7,7 @@
 //! steps that an operator would take. All nodes must have the same state, and every response must
 //! be correct, through both the HTTP and the etcd API. Additional clients contend for a lock and a
 //! semaphore, which must never have too many holders. The clients in [`crate::misbehaving`] run
-//! alongside them.
+//! alongside them, and so do those of [`crate::ledger`] if the cluster runs that application.
 //!
 //! A fault that has no effect proves nothing. The nemesis records whether each fault took effect,
 //! and [`Nemesis::ineffective_kinds`] lists the kinds that never did.
@@ -44,6 +44,7 @@ pub use self::kind::{FaultKind, FaultSet};
 use crate::cluster::READY_TIMEOUT;
 use crate::contention::{check_holds, contend};
 use crate::data_files::FileType;
+use crate::ledger::Customers;
 use crate::membership::{change_membership, leaders_by_term, wait_for_members};
 use crate::misbehaving::{self, Invariant, MisbehavingClients};
 use crate::power_loss::Disk;
@@ -121,6 +122,8 @@ pub struct RoundReport {
     pub acquisitions: usize,
     /// Number of times the misbehaving clients checked each invariant.
     pub checks: BTreeMap<Invariant, usize>,
+    /// Number of checked requests to the ledger.
+    pub orders: usize,
     /// Number of operations checked.
     pub operations: usize,
     /// Number of checked operations that definitely took effect.
@@ -131,26 +134,26 @@ pub struct RoundReport {
 
 impl fmt::Display for RoundReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { acquisitions, checks, operations, succeeded, state } = self;
+        let Self { acquisitions, checks, orders, operations, succeeded, state } = self;
         write!(
             f,
             "{succeeded} of {operations} operations succeeded, with no violations; {acquisitions} \
-             lock acquisitions, none over the holder limit; checked {checks:?}; all states equal \
-             at log index {}",
+             lock acquisitions, none over the holder limit; checked {checks:?} and {orders} orders; \
+             all states equal at log index {}",
             state.0
         )
     }
 }
 
 impl Nemesis {
-    /// Starts a cluster of `nodes` nodes and waits until it is ready. Each lock gets `contenders`
+    /// Starts a cluster and waits until it is ready. Each lock gets `contenders`
     /// contenders. `random` determines all faults.
     ///
     /// # Errors
     /// The cluster fails to start, or its disks cannot be mounted.
     pub async fn start(
         faults: FaultSet,
-        nodes: usize,
+        options: Options,
         contenders: usize,
         random: StdRng,
     ) -> Result<Self> {
@@ -158,7 +161,7 @@ impl Nemesis {
             power_loss: (faults == FaultSet::Composed).then_some(DirectorySemantics::Ext4),
             authentication: true,
             etcd_api: true,
-            ..Options::new(nodes).flags(FLAGS).flags(faults.flags()).simulated_network()
+            ..options.flags(FLAGS).flags(faults.flags()).simulated_network()
         };
         let cluster = Cluster::start(options).await?;
         Ok(Self {
@@ -208,6 +211,7 @@ impl Nemesis {
             &format!("misbehaving-{}", self.rounds),
             &mut self.random,
         );
+        let customers = Customers::start(&self.cluster, &self.rounds.to_string());
         let mut injection_result = Ok(());
         let injection = async {
             injection_result = self.inject_faults(started + duration).await;
@@ -235,6 +239,12 @@ impl Nemesis {
                 hearth_workload::check::timeline::render_text(&offending)
             );
         }
+        let orders = match customers {
+            Some(customers) => {
+                self.cluster.with_log_tails(customers.finish(&self.cluster).await)?
+            }
+            None => 0,
+        };
         let state = self.cluster.wait_replicas_equal().await?;
         leaders_by_term(&self.cluster)?;
         let succeeded =
@@ -249,6 +259,7 @@ impl Nemesis {
         Ok(RoundReport {
             acquisitions,
             checks,
+            orders,
             operations: history.operations.len(),
             succeeded: succeeded.count(),
             state,

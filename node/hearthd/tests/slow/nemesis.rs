@@ -76,7 +76,8 @@ async fn run_for_at_least(duration: Duration) {
 }
 
 async fn run_until(faults: FaultSet, is_enough: impl Fn(&Nemesis) -> bool) {
-    let mut nemesis = Nemesis::start(faults, 3, CONTENDERS, seed::rng(9)).await.unwrap();
+    let options = Options { ledger: true, ..Options::new(3) };
+    let mut nemesis = Nemesis::start(faults, options, CONTENDERS, seed::rng(9)).await.unwrap();
     let started = Instant::now();
     while !is_enough(&nemesis) {
         let counts = nemesis.fault_counts();

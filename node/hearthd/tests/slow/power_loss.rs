@@ -244,6 +244,7 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
 async fn acknowledged_writes_survive_power_loss() {
     let options = Options {
         power_loss: Some(DirectorySemantics::Strict),
+        ledger: true,
         ..Options::default().flags(FREQUENT_CHECKPOINT_FLAGS)
     };
     let mut trial = Trial::new(options, seed::rng(0)).unwrap();

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use comfy_table::{Table, presets};
 use hearth_testing::data_files::FileType;
 use hearth_testing::nemesis::{CONTENDERS, FaultKind, FaultSet, Nemesis};
-use hearth_testing::seed;
+use hearth_testing::{Options, seed};
 
 /// Number of rounds before a new cluster is started.
 const ROUNDS_PER_CLUSTER: u64 = 20;
@@ -30,6 +30,9 @@ pub struct Arguments {
     /// Number of clients contending for a lock. The same number contend for a semaphore.
     #[arg(long, default_value_t = CONTENDERS)]
     contenders: usize,
+    /// Run the example `ledger` instead of hearthd, and also check transactions, indexes, `Once` and queues.
+    #[arg(long)]
+    ledger: bool,
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
@@ -42,7 +45,7 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     while started.elapsed() < run_time {
         let mut nemesis = Nemesis::start(
             arguments.faults,
-            arguments.nodes.into(),
+            Options { ledger: arguments.ledger, ..Options::new(arguments.nodes.into()) },
             arguments.contenders,
             seed::rng(cluster_number),
         )

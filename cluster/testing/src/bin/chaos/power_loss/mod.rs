@@ -39,6 +39,9 @@ pub struct Arguments {
     /// Nodes that each fault affects [default: alternate between both].
     #[arg(long, value_enum)]
     nodes: Option<FaultTarget>,
+    /// Run the example `ledger` instead of hearthd, and also check transactions, indexes, `Once` and queues.
+    #[arg(long)]
+    ledger: bool,
     /// Continue with a new cluster after a failure.
     #[arg(long)]
     keep_going: bool,
@@ -97,7 +100,7 @@ pub async fn run(mut arguments: Arguments) -> Result<()> {
         }
         let injections: Vec<Injection> = plan.injections(cluster).take(remaining).collect();
         let semantics = plan.semantics(cluster);
-        run_trial(cluster, semantics, &arguments.flags, &injections, &mut report).await?;
+        run_trial(cluster, semantics, &arguments, &injections, &mut report).await?;
     }
     println!("{}\n{}", report.table(), report.step_table());
     println!("{} rounds, {} failed; seed {}", report.rounds, report.failures, seed::seed());
@@ -148,11 +151,15 @@ impl Plan {
 async fn run_trial(
     cluster: usize,
     semantics: DirectorySemantics,
-    flags: &[String],
+    arguments: &Arguments,
     injections: &[Injection],
     report: &mut Report,
 ) -> Result<()> {
-    let options = Options { power_loss: Some(semantics), ..Options::default().flags(flags) };
+    let options = Options {
+        power_loss: Some(semantics),
+        ledger: arguments.ledger,
+        ..Options::default().flags(&arguments.flags)
+    };
     let mut trial = Trial::new(options, seed::rng(1000 + cluster as u64))?;
     for injection in injections {
         let started = Instant::now();
