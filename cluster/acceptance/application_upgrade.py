@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from etcd_scenarios.sandbox import (
     TIMEOUT_SECONDS, Sandbox, beside_hearthd, ensure, ensure_equal, run, wait_until,
 )
-from hearth_node import Node
+from hearth_node import Node, initial_cluster
 
 CLIENTS_PER_NODE = 3
 CLICKS_PER_STEP = 100
@@ -88,9 +88,8 @@ def check(sandbox, previous, current):
             hearth("cluster", "verify")
         sandbox.passed(f"{description}; {len(clicks)} clicks so far")
 
-    for node in nodes:
+    for node in initial_cluster(nodes):
         node.etcd = None
-        node.flags.append("--initial-cluster=" + ",".join(f"{n.name}={n.peer}" for n in nodes))
         node.deploy(previous)
     for node in nodes:
         node.await_ready()

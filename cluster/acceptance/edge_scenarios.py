@@ -31,7 +31,7 @@ import types
 import uuid
 
 from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, run, wait_until
-from hearth_node import Node
+from hearth_node import Node, initial_cluster
 from proxy_scenarios.proxy import LossyRelay
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
@@ -79,12 +79,11 @@ class DnsServer(threading.Thread):
             self.socket.sendto(header + question + records, client)
 
 
-def start_node(sandbox, number, http_port, etcd_port, peer_port):
+def new_node(sandbox, number, http_port, etcd_port, peer_port):
     """DNS gives HAProxy only addresses, so all nodes have the same ports."""
     name = f"n{number}"
-    peers = ",".join(f"n{n}=127.0.1.{n}:{peer_port}" for n in range(1, NODES + 1))
-    node = Node(
-        sandbox, name, "--initial-cluster", peers,
+    return Node(
+        sandbox, name,
         "--watch-heartbeat-interval", "2s", "--shutdown-delay", "4s",
         "--compute-local-program-path", "/bin/sh",
         "--compute-local-program-args=-c", f"--compute-local-program-args={PROGRAM}",
@@ -96,8 +95,6 @@ def start_node(sandbox, number, http_port, etcd_port, peer_port):
         addresses=[f"127.0.1.{number}:{port}" for port in (http_port, etcd_port, peer_port)],
         has_pools=True,
     )  # fmt: skip
-    node.start()
-    return node
 
 
 Response = collections.namedtuple("Response", "status headers body")
@@ -529,7 +526,9 @@ def check(sandbox):
     sandbox.directory.chmod(0o755)
     ports = http_port, etcd_port, _ = [free_port("127.0.1.1") for _ in range(3)]
     dns = DnsServer()
-    nodes = [start_node(sandbox, n, *ports) for n in range(1, NODES + 1)]
+    nodes = initial_cluster(new_node(sandbox, n, *ports) for n in range(1, NODES + 1))
+    for node in nodes:
+        node.start()
     dns.nodes = nodes[:3]
     balancer = LoadBalancer(sandbox, dns, http_port, etcd_port)
     for node in nodes:

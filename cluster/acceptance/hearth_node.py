@@ -1,4 +1,4 @@
-"""One hearthd process in a sandbox. Needs only the standard library."""
+"""hearthd processes in a sandbox. Needs only the standard library."""
 
 import http.client
 
@@ -56,3 +56,12 @@ class Node:
     def kill(self):
         if self.process:
             kill(self.process)
+
+
+def initial_cluster(nodes):
+    """Makes `nodes` the initial members of one cluster when they start, and returns them."""
+    nodes = list(nodes)
+    members = ",".join(f"{node.name}={node.peer}" for node in nodes)
+    for node in nodes:
+        node.flags.append(f"--initial-cluster={members}")
+    return nodes

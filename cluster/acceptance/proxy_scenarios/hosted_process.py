@@ -8,7 +8,7 @@ import time
 import h2.connection
 import requests
 from etcd_scenarios.sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal
-from hearth_node import Node
+from hearth_node import Node, initial_cluster
 
 from .proxy import split
 
@@ -56,9 +56,8 @@ def slow_requests():
 
 
 def flood(sandbox):
-    nodes = [Node(sandbox, f"flooded{n}") for n in (1, 2, 3)]
+    nodes = initial_cluster(Node(sandbox, f"flooded{n}") for n in (1, 2, 3))
     flags = (
-        f"--initial-cluster={','.join(f'{node.name}={node.peer}' for node in nodes)}",
         "--storage-checkpoint-interval=1s",
         # A busy machine must not cause an election by itself.
         "--raft-election-timeout-min=1s", "--raft-election-timeout-max=2s",

@@ -18,7 +18,7 @@ from edge_scenarios import DnsServer
 from etcd_scenarios.sandbox import (
     TIMEOUT_SECONDS, Sandbox, beside_hearthd, ensure, ensure_equal, run, wait_until,
 )
-from hearth_node import Node
+from hearth_node import Node, initial_cluster
 
 from . import hosted_process
 from .proxy import CLIENT_IP, FILES, Endpoint, LossyRelay, Proxy, split
@@ -45,7 +45,6 @@ class Application:
         if has_tls:
             run(beside_hearthd("hearth"), "security", "init", "--dir", security,
                 *(f"{name}={host},hearth.internal" for name, host in hosts.items()))
-        members = ",".join(f"{name}={host}:{peer_port}" for name, host in hosts.items())
         for name, host in hosts.items():
             tls = [
                 f"--{listener}-tls-{flag}={security}/{name}/server.{suffix}"
@@ -53,15 +52,16 @@ class Application:
                 for flag, suffix in (("cert", "crt"), ("key", "key")) if has_tls
             ]
             node = Node(
-                sandbox, name, f"--initial-cluster={members}", f"--app-listen={host}:{self.port}",
+                sandbox, name, f"--app-listen={host}:{self.port}",
                 f"--http-proxies=127.0.0.1,{OUTER_PROXY_IP}", *tls,
                 # An election could move a Socket.IO client to another node.
                 "--raft-election-timeout-min=1s", "--raft-election-timeout-max=2s",
                 data_dir=f"{name}-{self.port}", addresses=[f"{host}:{port}" for port in ports],
             )
-            node.start(hearthd=beside_hearthd("examples") / "hosted")
             self.nodes.append(node)
             LossyRelay(sandbox, f"{host}:{self.port}", f"{host}:{self.relay_port}")
+        for node in initial_cluster(self.nodes):
+            node.start(hearthd=beside_hearthd("examples") / "hosted")
         self.dns = DnsServer()
         self.dns.nodes = self.nodes
         for node in self.nodes:

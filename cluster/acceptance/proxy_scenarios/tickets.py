@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from edge_scenarios import DnsServer
 from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, ensure_equal, run, wait_until
-from hearth_node import Node
+from hearth_node import Node, initial_cluster
 
 from .proxy import FILES, Proxy
 
@@ -33,13 +33,12 @@ class Shop:
         port, probe_port, peer_port = (next(sandbox.ports) for _ in range(3))
         _, second, rest = sandbox.host.split(".", 2)
         hosts = {f"n{i}": f"127.{int(second) + 63 * i}.{rest}" for i in (1, 2, 3)}
-        members = ",".join(f"{name}={host}:{peer_port}" for name, host in hosts.items())
         dns = DnsServer()
-        self.nodes = dns.nodes = [
-            Node(sandbox, name, f"--initial-cluster={members}", f"--app-listen={host}:{port}",
+        self.nodes = dns.nodes = initial_cluster(
+            Node(sandbox, name, f"--app-listen={host}:{port}",
                  addresses=[f"{host}:{probe_port}", None, f"{host}:{peer_port}"], has_pools=True)
             for name, host in hosts.items()
-        ]
+        )
         start("tickets-previous", *self.nodes)
         self.proxy = Proxy(sandbox, "haproxy", [], FILES.with_name("application"), {
             "bind :8404": f"bind {sandbox.address()}",
