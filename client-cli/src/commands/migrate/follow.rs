@@ -9,7 +9,7 @@ use hearth_etcd_api::proto::{
 };
 use hearth_etcd_api::{Client, Status, Streaming};
 use tokio::sync::mpsc;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
 use super::connection::{Connection, RETRY_PAUSE, RETRY_TIMEOUT, ZERO_KEY, compacted};
 use super::copy::{Batch, Migration};
@@ -45,82 +45,139 @@ pub(super) async fn follow(
     revision: i64,
     cut_over: &Cell<bool>,
 ) -> Result<i64, Failure> {
-    let (source, progress) = (migration.source, migration.progress);
-    progress.start("following", None);
-    // Unread events would otherwise use up the flow-control window of other requests.
-    let connection = source.separate();
-    let mut watch = Watch::open(&connection, revision).await?;
-    let mut position = Position { complete: revision, newest: revision };
-    let mut poll = interval(POLL_INTERVAL);
-    poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut synchronized, mut logged) = (Instant::now(), String::new());
-    let (mut last_revision, mut is_idle, mut failing_since) = (None, false, None);
-    let mut stalled_since = None;
-    while last_revision.is_none_or(|last| position.complete < position.newest.max(last)) {
-        let received = tokio::select! {
-            received = watch.next() => Some(received),
-            _ = poll.tick() => None,
+    migration.progress.start("following", None);
+    let mut follower = Follower::start(migration, revision).await?;
+    while !cut_over.get() {
+        if follower.receive_or_poll().await? == Step::Polled {
+            follower.synchronize_if_due().await?;
+        } else if !cut_over.get() && !migration.policy.pause().is_zero() {
+            sleep(migration.policy.pause()).await;
+        }
+    }
+    // Revoking a lease deletes its keys ahead of their events. The last revision must include those
+    // events, so it is read after the last synchronization.
+    migration.leases.synchronize_all().await?;
+    let last_revision = migration.source.revision().await?;
+    while follower.position.complete < follower.position.newest.max(last_revision) {
+        follower.receive_or_poll().await?;
+    }
+    Ok(follower.position.complete)
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Step {
+    /// The watch has delivered changes, or has failed.
+    Received,
+    /// The source's revision was read.
+    Polled,
+}
+
+/// A watch of the source that is reopened after a failure, and fails if it stalls.
+struct Follower<'a, 'b, 'c, 'd> {
+    migration: &'a Migration<'b, 'c, 'd>,
+    /// Separate, because unread events would use up the flow-control window of other requests.
+    connection: Connection,
+    watch: Watch,
+    position: Position,
+    poll: Interval,
+    previous_step: Step,
+    /// The first failure of the watch, and the first sign of a stall, since it last advanced.
+    failing_since: Option<Instant>,
+    stalled_since: Option<Instant>,
+    synchronized_at: Instant,
+    /// The current lag, and the last one that was logged.
+    status: String,
+    logged_status: String,
+}
+
+impl<'a, 'b, 'c, 'd> Follower<'a, 'b, 'c, 'd> {
+    async fn start(migration: &'a Migration<'b, 'c, 'd>, revision: i64) -> Result<Self, Failure> {
+        let connection = migration.source.separate();
+        let watch = Watch::open(&connection, revision).await?;
+        let mut poll = interval(POLL_INTERVAL);
+        poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        Ok(Self {
+            migration,
+            connection,
+            watch,
+            position: Position { complete: revision, newest: revision },
+            poll,
+            previous_step: Step::Received,
+            failing_since: None,
+            stalled_since: None,
+            synchronized_at: Instant::now(),
+            status: String::new(),
+            logged_status: String::new(),
+        })
+    }
+
+    async fn receive_or_poll(&mut self) -> Result<Step, Failure> {
+        self.previous_step = tokio::select! {
+            received = self.watch.next() => self.import(received).await.map(|()| Step::Received)?,
+            _ = self.poll.tick() => self.check_lag().await.map(|()| Step::Polled)?,
         };
-        if let Some(received) = received {
-            is_idle = false;
-            let before = position.complete;
-            let result = import_ready(migration, &mut watch, &mut position, received).await?;
-            if position.complete > before {
-                (failing_since, stalled_since) = (None, None);
-            }
-            if let Err(status) = result {
-                let failing_for = failing_since.get_or_insert_with(Instant::now).elapsed();
-                if !connection.is_transient(&status) || failing_for >= RETRY_TIMEOUT {
-                    return Err(connection.error("watch", status).into());
-                }
-                progress.note(&format!("reconnecting to the source: {}", status.message()));
-                sleep(RETRY_PAUSE).await;
-                watch = Watch::open(&connection, position.complete).await?;
-            } else if !cut_over.get() && !migration.policy.pause().is_zero() {
-                sleep(migration.policy.pause()).await;
-            }
-            continue;
+        Ok(self.previous_step)
+    }
+
+    async fn import(&mut self, received: Result<WatchResponse, Status>) -> Result<(), Failure> {
+        let before = self.position.complete;
+        let result =
+            import_ready(self.migration, &mut self.watch, &mut self.position, received).await?;
+        if self.position.complete > before {
+            self.failing_since = None;
+            self.stalled_since = None;
         }
-        // Revoking a lease deletes its keys ahead of their events. The last revision must include
-        // those events, so it is read after the last synchronization.
-        if last_revision.is_none() && cut_over.get() {
-            migration.leases.synchronize_all().await?;
-            last_revision = Some(source.revision().await?);
+        let Err(status) = result else { return Ok(()) };
+        let failing_for = self.failing_since.get_or_insert_with(Instant::now).elapsed();
+        if !self.connection.is_transient(&status) || failing_for >= RETRY_TIMEOUT {
+            return Err(self.connection.error("watch", status).into());
         }
-        let current = source.revision().await?;
-        let lag = current - position.complete;
-        if lag < 0
-            || lag > 0
-                && is_idle
-                && stalled_since.get_or_insert_with(Instant::now).elapsed() > STALL_MAX
-        {
+        self.migration.progress.note(&format!("reconnecting to the source: {}", status.message()));
+        sleep(RETRY_PAUSE).await;
+        self.watch = Watch::open(&self.connection, self.position.complete).await?;
+        Ok(())
+    }
+
+    async fn check_lag(&mut self) -> Result<(), Failure> {
+        let complete = self.position.complete;
+        let current = self.migration.source.revision().await?;
+        let lag = current - complete;
+        let is_waiting = lag > 0 && self.previous_step == Step::Polled;
+        let is_stalled =
+            is_waiting && self.stalled_since.get_or_insert_with(Instant::now).elapsed() > STALL_MAX;
+        if lag < 0 || is_stalled {
             return Err(Failure::Failed(format!(
                 "the source is at revision {current}, but has stopped delivering changes after \
-                 revision {}. Check that it is healthy, and was not restored or replaced",
-                position.complete
+                 revision {complete}. Check that it is healthy, and was not restored or replaced"
             )));
         }
-        let status = format!("at revision {}, {lag} behind the source", position.complete);
-        if last_revision.is_none() && synchronized.elapsed() >= LEASE_INTERVAL {
-            migration.policy.synchronize(progress).await?;
-            migration.leases.synchronize().await?;
-            synchronized = Instant::now();
-            if progress.bar.is_hidden() && status != logged {
-                progress.note(&status);
-                logged.clone_from(&status);
-            }
-        }
-        progress.bar.set_message(format!("following: {status}"));
+        self.status = format!("at revision {complete}, {lag} behind the source");
+        self.migration.progress.bar.set_message(format!("following: {}", self.status));
         if lag == 0 {
-            failing_since = None;
-        } else if is_idle {
+            self.failing_since = None;
+        } else if is_waiting {
             // If the source is a Hearth cluster, some revisions have no events. If the queue is
             // full, a request is already pending; if it is closed, the next response is an error.
-            let _ = watch.requests.try_send(());
+            let _ = self.watch.requests.try_send(());
         }
-        is_idle = true;
+        Ok(())
     }
-    Ok(position.complete)
+
+    /// Copies the leases and users, which the watch does not show, and reports the lag to a log.
+    async fn synchronize_if_due(&mut self) -> Result<(), Failure> {
+        if self.synchronized_at.elapsed() < LEASE_INTERVAL {
+            return Ok(());
+        }
+        let progress = self.migration.progress;
+        self.migration.policy.synchronize(progress).await?;
+        self.migration.leases.synchronize().await?;
+        self.synchronized_at = Instant::now();
+        if progress.bar.is_hidden() && self.status != self.logged_status {
+            progress.note(&self.status);
+            self.logged_status.clone_from(&self.status);
+        }
+        Ok(())
+    }
 }
 
 /// Imports `first` and the responses that have arrived since, in as few requests as possible. The
