@@ -37,7 +37,7 @@ ARG PROFILE
 COPY . .
 # Cargo compares modification times, so the sources must look new. Line tables make up most of an
 # executable, and backtraces can read them compressed.
-RUN find client-cli cluster monitoring node raft -name '*.rs' -exec touch {} + \
+RUN find client-cli monitoring node raft -name '*.rs' -exec touch {} + \
  && cargo build --profile $PROFILE --locked \
  && mkdir /programs \
  && mv target/*/hearthd target/*/hearth target/*/very_important_value /programs/ \

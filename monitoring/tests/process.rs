@@ -5,8 +5,8 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 
-use hearth_monitoring::logs::recent::RecentLogLimits;
-use hearth_monitoring::logs::{LogConfig, LogFormat, init};
+use hearthdb_monitoring::logs::recent::RecentLogLimits;
+use hearthdb_monitoring::logs::{LogConfig, LogFormat, init};
 use serde_json::Value;
 
 /// Environment variable with the log directory. If it is set, the test runs [`run_child`].

@@ -5,7 +5,7 @@
 //! commit, a state machine built on immutable maps, and a transport with one connection per
 //! purpose. [`RaftStore`] is the interface to the rest of the node.
 //!
-//! **Layers.** [`hearth_state`] is the state machine, and [`hearth_storage`] stores it. In this
+//! **Layers.** [`hearthdb_state`] is the state machine, and [`hearthdb_storage`] stores it. In this
 //! crate, each module imports only those listed above it.
 //!
 //! | Module | Contents |
@@ -65,15 +65,15 @@ mod testing;
 mod transport;
 
 pub use clock::anchor::DOWNTIME_MAX;
-pub use hearth_state::command::accounts::{
+pub use hearthdb_state::command::accounts::{
     ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
 };
-pub use hearth_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
-pub use hearth_state::command::index::IndexViolation;
-pub use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use hearth_state::command::level::index_level;
-pub use hearth_state::command::nesting::TXN_DEPTH_MAX;
-pub use hearth_state::command::op::{
+pub use hearthdb_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
+pub use hearthdb_state::command::index::IndexViolation;
+pub use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
+pub use hearthdb_state::command::level::index_level;
+pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
+pub use hearthdb_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
     Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX,
     LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op,
@@ -81,48 +81,48 @@ pub use hearth_state::command::op::{
     SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
     TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
 };
-pub use hearth_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
-pub use hearth_state::command::query::{
+pub use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
+pub use hearthdb_state::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
 };
-pub use hearth_state::command::reply::{
+pub use hearthdb_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
-pub use hearth_state::mvcc::key_history::{KeyChange, KeyOutcome};
-pub use hearth_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
-pub use hearth_state::state::ages::AgeList;
-pub use hearth_state::state::auth::StoredToken;
-pub use hearth_state::state::contents::{State, View};
-pub use hearth_state::state::event::{Change, Event, EventId};
-pub use hearth_state::state::history::Removal;
-pub use hearth_state::state::indexes::query::{IndexState, IndexStatus};
-pub use hearth_state::state::jobs::{JOB_RECORD_PREFIX, QUEUE_PREFIX};
-pub use hearth_state::state::key_index::{KeyIndex, KeyIter};
-pub use hearth_state::state::locks::{
+pub use hearthdb_state::mvcc::key_history::{KeyChange, KeyOutcome};
+pub use hearthdb_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
+pub use hearthdb_state::state::ages::AgeList;
+pub use hearthdb_state::state::auth::StoredToken;
+pub use hearthdb_state::state::contents::{State, View};
+pub use hearthdb_state::state::event::{Change, Event, EventId};
+pub use hearthdb_state::state::history::Removal;
+pub use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
+pub use hearthdb_state::state::jobs::{JOB_RECORD_PREFIX, QUEUE_PREFIX};
+pub use hearthdb_state::state::key_index::{KeyIndex, KeyIter};
+pub use hearthdb_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
 };
-pub use hearth_state::state::once::once_key;
-pub use hearth_state::state::policy::{Action, Binding, Policy};
-pub use hearth_state::state::record::{
+pub use hearthdb_state::state::once::once_key;
+pub use hearthdb_state::state::policy::{Action, Binding, Policy};
+pub use hearthdb_state::state::record::{
     ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,
 };
-pub use hearth_state::state::sessions::Session;
-pub use hearth_state::threads::yielding::yield_to_others;
-pub use hearth_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
-pub use hearth_state::types::member_change::{
+pub use hearthdb_state::state::sessions::Session;
+pub use hearthdb_state::threads::yielding::yield_to_others;
+pub use hearthdb_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
+pub use hearthdb_state::types::member_change::{
     Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
 };
-pub use hearth_state::types::member_change_error::{ChangeError, Risk};
-pub use hearth_state::types::write_outcome::CommittedWrite;
-pub use hearth_state::value_log::directory::open_value_files_max;
-pub use hearth_state::watch::watcher::{WatchOutcome, Watcher};
-pub use hearth_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
-pub use hearth_storage::disk::access::{check_writable, restrict_to_owner};
-pub use hearth_storage::disk::data_dir::{
+pub use hearthdb_state::types::member_change_error::{ChangeError, Risk};
+pub use hearthdb_state::types::write_outcome::CommittedWrite;
+pub use hearthdb_state::value_log::directory::open_value_files_max;
+pub use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
+pub use hearthdb_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
+pub use hearthdb_storage::disk::access::{check_writable, restrict_to_owner};
+pub use hearthdb_storage::disk::data_dir::{
     DataDirError, Identity, confirm_cluster, request_bootstrap, stored_name, wait_for_data_dir,
 };
-pub use hearth_storage::log::lost_entries::LostEntries;
-pub use hearth_storage::quarantine::Divergence;
+pub use hearthdb_storage::log::lost_entries::LostEntries;
+pub use hearthdb_storage::quarantine::Divergence;
 pub use membership::application::Application;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::cluster_id::ClusterOrigin;

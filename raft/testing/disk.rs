@@ -4,10 +4,10 @@ use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 
-use hearth_state::state::contents::State;
-use hearth_state::state::history::History;
-use hearth_state::value_log::collection::Rewrite;
-use hearth_state::value_log::{ValueDirectory, ValueFileV1, ValueLog};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::History;
+use hearthdb_state::value_log::collection::Rewrite;
+use hearthdb_state::value_log::{ValueDirectory, ValueFileV1, ValueLog};
 use tempfile::TempDir;
 
 /// Size of the cache of a [`Disk`].

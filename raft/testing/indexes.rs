@@ -1,9 +1,9 @@
 //! Compares indexes with their rows.
 
-use hearth_state::command::key::{Key, KeyRange};
-use hearth_state::mvcc::range::RangeRequest;
-use hearth_state::state::contents::State;
-use hearth_state::state::record::Record;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::record::Record;
 
 /// Checks that every ready index equals a rebuild from the `json` of its rows, and that none of
 /// them violates it. Returns the number of entries.

@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use hearth_state::command::key::Key;
-use hearth_state::command::op::{
+use hearthdb_state::command::key::Key;
+use hearthdb_state::command::op::{
     AddOptions, Condition, Expiry, Op, Precondition, Predicate, Txn, TxnOp,
 };
-use hearth_state::command::reply::{Rejection, Reply, TxnError};
-use hearth_state::command::reply::{SessionError, TxnReply, TxnResult, TxnValue};
-use hearth_state::state::contents::State;
-use hearth_state::state::locks::{LockEntry, LockRequest};
-use hearth_state::state::record::INLINE_VALUE_BYTES_MAX;
-use hearth_state::types::write_outcome::CommittedWrite;
+use hearthdb_state::command::reply::{Rejection, Reply, TxnError};
+use hearthdb_state::command::reply::{SessionError, TxnReply, TxnResult, TxnValue};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::locks::{LockEntry, LockRequest};
+use hearthdb_state::state::record::INLINE_VALUE_BYTES_MAX;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 use proptest::collection::vec;
 use proptest::prelude::*;
 

@@ -2,9 +2,9 @@
 //!
 //! A name is 1..=256 bytes of UTF-8. An age is in years, 0..=150.
 
-use hearth_api::age::AppendRequest;
-pub use hearth_api::age::{AppendResponse, NameItem, NamePage};
-use hearth_api::kv::PAGE_KEYS_MAX;
+use hearthdb_api::age::AppendRequest;
+pub use hearthdb_api::age::{AppendResponse, NameItem, NamePage};
+use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hyper::Method;
 
 use crate::client::{Call, Client};

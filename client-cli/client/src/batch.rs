@@ -20,9 +20,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::batch::BatchResponse;
-pub use hearth_api::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX};
-use hearth_api::headers::IDEMPOTENCY_KEY_AGE;
+use hearthdb_api::batch::BatchResponse;
+pub use hearthdb_api::batch::{BODY_BYTES_MAX, BatchOpResult, OPERATIONS_MAX};
+use hearthdb_api::headers::IDEMPOTENCY_KEY_AGE;
 use hyper::Method;
 use hyper::header::HeaderValue;
 use serde::Serialize;

@@ -1,9 +1,9 @@
 //! Cluster status as seen by one node: `GET /v1/cluster`.
 
-pub use hearth_api::cluster::{
+pub use hearthdb_api::cluster::{
     BackupState, BackupStatus, ClusterStatus, Member, MemberState, QueueStatus, SingletonStatus,
 };
-pub use hearth_api::membership::MemberRole as Role;
+pub use hearthdb_api::membership::MemberRole as Role;
 
 use crate::client::Client;
 use crate::error::Error;

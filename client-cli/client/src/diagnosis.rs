@@ -1,6 +1,6 @@
 //! Member diagnostics: `GET /v1/diagnose`.
 
-pub use hearth_api::diagnosis::Diagnosis;
+pub use hearthdb_api::diagnosis::Diagnosis;
 
 use crate::client::{Call, Client};
 use crate::endpoint::Endpoint;

@@ -3,9 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use hearth_api::error::ProblemDetails;
-pub use hearth_api::error::{Code, Outcome};
-use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON, etag_revision};
+use hearthdb_api::error::ProblemDetails;
+pub use hearthdb_api::error::{Code, Outcome};
+use hearthdb_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON, etag_revision};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, ETAG, HeaderName, RETRY_AFTER};
 use serde_json::{Map, Value};

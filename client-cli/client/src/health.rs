@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_api::headers::HEARTH_CLUSTER_ID;
+use hearthdb_api::headers::HEARTH_CLUSTER_ID;
 
 use crate::client::{Call, Client};
 use crate::connection::HttpResponse;

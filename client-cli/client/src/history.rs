@@ -2,8 +2,8 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-pub use hearth_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
-use hearth_api::kv::KeyPage;
+pub use hearthdb_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
+use hearthdb_api::kv::KeyPage;
 
 use crate::client::Client;
 use crate::error::Error;

@@ -2,9 +2,9 @@
 
 use std::fmt::Display;
 
-use hearth_api::indexes::IndexList;
-pub use hearth_api::indexes::{IndexInfo, IndexState};
-use hearth_api::kv::KeyPage;
+use hearthdb_api::indexes::IndexList;
+pub use hearthdb_api::indexes::{IndexInfo, IndexState};
+use hearthdb_api::kv::KeyPage;
 use hyper::Method;
 use serde::Serialize;
 

@@ -87,7 +87,7 @@ pub mod verification;
 pub mod watch;
 mod wire;
 
-pub use hearth_api::limits;
+pub use hearthdb_api::limits;
 
 #[doc(inline)]
 pub use crate::{client::Client, error::Error, options::Options};

@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
-pub use hearth_api::kv::PAGE_KEYS_MAX;
-use hearth_api::kv::{KeyItem, KeyPage, PrefixItem};
+pub use hearthdb_api::kv::PAGE_KEYS_MAX;
+use hearthdb_api::kv::{KeyItem, KeyPage, PrefixItem};
 
 use crate::client::Client;
 use crate::error::Error;

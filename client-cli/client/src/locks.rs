@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-pub use hearth_api::locks::AcquiredLock;
-use hearth_api::locks::LockPage;
+pub use hearthdb_api::locks::AcquiredLock;
+use hearthdb_api::locks::LockPage;
 use hyper::Method;
 use tokio::time::Instant;
 
@@ -40,9 +40,9 @@ impl Default for LockRequest {
 }
 
 /// A session that holds a lock or is waiting for it.
-pub type Contender = hearth_api::locks::Contender<'static>;
+pub type Contender = hearthdb_api::locks::Contender<'static>;
 /// The current state of a lock.
-pub type Lock = hearth_api::locks::Lock<'static>;
+pub type Lock = hearthdb_api::locks::Lock<'static>;
 
 impl Client {
     /// Returns the holders and waiters of a lock.

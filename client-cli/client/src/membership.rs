@@ -1,7 +1,7 @@
 //! Cluster membership and membership changes: the routes under `/v1/cluster`.
 
-use hearth_api::membership::NewLeader;
-pub use hearth_api::membership::{
+use hearthdb_api::membership::NewLeader;
+pub use hearthdb_api::membership::{
     MemberSummary, Membership, MembershipChangeResponse, NewAddress, NewMember, NewRole,
 };
 use hyper::Method;

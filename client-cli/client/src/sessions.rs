@@ -10,7 +10,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use hearth_api::sessions::{OpenedSession, SessionPage};
+use hearthdb_api::sessions::{OpenedSession, SessionPage};
 use hyper::Method;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -38,7 +38,7 @@ pub struct NewSession {
 }
 
 /// Information about a session.
-pub type SessionInfo = hearth_api::sessions::SessionInfo<'static>;
+pub type SessionInfo = hearthdb_api::sessions::SessionInfo<'static>;
 
 impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use hearth_api::tokens as api;
-pub use hearth_api::tokens::{Role, TokenInfo, TokenList, TokenSource, redact};
+use hearthdb_api::tokens as api;
+pub use hearthdb_api::tokens::{Role, TokenInfo, TokenList, TokenSource, redact};
 use hyper::Method;
 
 use crate::client::{Call, Client};

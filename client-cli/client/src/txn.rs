@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::encoding::Base64;
-pub use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
+use hearthdb_api::encoding::Base64;
+pub use hearthdb_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

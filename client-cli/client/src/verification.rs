@@ -1,6 +1,6 @@
 //! Consistency check across members: `POST /v1/cluster/verify`.
 
-pub use hearth_api::verification::{FindingKind, MemberVerification, VerifyResponse};
+pub use hearthdb_api::verification::{FindingKind, MemberVerification, VerifyResponse};
 use hyper::Method;
 
 use crate::client::{Call, Client};

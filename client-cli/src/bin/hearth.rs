@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
-use hearth_cli::exit_report::ExitReport;
-use hearth_cli::support::output::Output;
-use hearth_cli::support::supervisor;
-use hearth_cli::{commands, usage};
+use hearthdb_cli::exit_report::ExitReport;
+use hearthdb_cli::support::output::Output;
+use hearthdb_cli::support::supervisor;
+use hearthdb_cli::{commands, usage};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {

@@ -10,8 +10,8 @@ use std::{env, fmt};
 use hearth_client::endpoint::{Endpoint, is_loopback};
 use hearth_client::options::{Options, User};
 use hearth_client::tokens;
-use hearth_etcd_api::proto::AuthenticateRequest;
-use hearth_etcd_api::{Client, Status};
+use hearthdb_etcd_api::proto::AuthenticateRequest;
+use hearthdb_etcd_api::{Client, Status};
 
 use super::failure::Failure;
 use super::output::Output;

@@ -19,7 +19,7 @@ pub enum Failure {
     Client(#[from] Error),
     /// The same, for a call of the typed store.
     #[error(transparent)]
-    Store(#[from] hearth_store::Error),
+    Store(#[from] hearthdb_store::Error),
     /// The output could not be written.
     #[error("cannot write the output: {0}")]
     Output(#[from] io::Error),

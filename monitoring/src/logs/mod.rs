@@ -46,7 +46,7 @@ pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The logging configuration.
 #[derive(Debug, Clone)]
 pub struct LogConfig {
-    /// `log.level`: a single level (`info`) or per-target levels (`info,hearth_raft=debug`), in the
+    /// `log.level`: a single level (`info`) or per-target levels (`info,hearthdb_raft=debug`), in the
     /// syntax of [`Targets`] without field filters.
     pub level: String,
     /// `log.format`: the format of standard output. Files are always JSON.

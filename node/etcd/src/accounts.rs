@@ -6,18 +6,18 @@ use base64::Engine;
 use base64::alphabet::BCRYPT;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     self, AuthStatusResponse, ChangePasswordRequest, EmptyRequest, EmptyResponse,
     GrantPermissionRequest, GrantRoleRequest, NameRequest, PermissionType, PermissionsResponse,
     RevokePermissionRequest, RevokeRoleRequest, RoleRequest, RolesResponse, UserAddRequest,
     UserOptions, UsersResponse,
 };
-use hearth_node::request::problem::Problem;
-use hearth_node::security::passwords::{COST_MAX, is_valid_hash};
-use hearth_raft::{
+use hearthdb_raft::{
     Accounts, Action, Binding, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection,
     Reply, User,
 };
+use hearthdb_server::request::problem::Problem;
+use hearthdb_server::security::passwords::{COST_MAX, is_valid_hash};
 use tonic::Code;
 
 use crate::call::Call;

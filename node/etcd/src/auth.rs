@@ -1,13 +1,13 @@
 //! Authentication of calls.
 
 use axum::http::{HeaderMap, HeaderName, header};
-use hearth_etcd_api::proto::{AuthenticateRequest, AuthenticateResponse};
-use hearth_node::request::access::authentication::{Claimant, Secret};
-use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::denials::NO_CREDENTIALS;
-use hearth_node::request::record::RequestRecord;
-use hearth_node::server::connection::Connection;
-use hearth_raft::Action;
+use hearthdb_etcd_api::proto::{AuthenticateRequest, AuthenticateResponse};
+use hearthdb_raft::Action;
+use hearthdb_server::connections::connection::Connection;
+use hearthdb_server::request::access::authentication::{Claimant, Secret};
+use hearthdb_server::request::access::authorization::Authorization;
+use hearthdb_server::request::denials::NO_CREDENTIALS;
+use hearthdb_server::request::record::RequestRecord;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};

@@ -8,19 +8,19 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_etcd_api::proto::ResponseHeader;
-use hearth_node::limits::STREAM_WINDOW_BYTES;
-use hearth_node::request::admission::Work;
-use hearth_node::request::body::BODY_COPIES;
-use hearth_node::request::buffers::Reservation;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::record::RequestRecord;
-use hearth_node::security::certificates::ClientCertificate;
-use hearth_node::transactions::scheduler::Scheduler;
-use hearth_raft::{
+use hearthdb_etcd_api::proto::ResponseHeader;
+use hearthdb_raft::{
     Action, CommittedWrite, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, Principal, Submitter, View,
     WriteContext,
 };
+use hearthdb_server::limits::STREAM_WINDOW_BYTES;
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::body::BODY_COPIES;
+use hearthdb_server::request::buffers::Reservation;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::record::RequestRecord;
+use hearthdb_server::security::certificates::ClientCertificate;
+use hearthdb_server::transactions::scheduler::Scheduler;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::Code;

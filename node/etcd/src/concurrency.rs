@@ -10,13 +10,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, EmptyResponse,
     LeaderKey, LeaderRequest, LeaderResponse, LeaseGrantRequest, LockRequest, LockResponse,
     Operand, ProclaimRequest, PutRequest, RangeRequest, RequestOp, ResignRequest, TxnRequest,
     TxnRequestOp, TxnResponse, TxnResponseOp, UnlockRequest,
 };
-use hearth_raft::{
+use hearthdb_raft::{
     Action, Change, Key, KeyRange, Op, PinnedRecord, Precondition, RangeQuery, SortKey, View,
     WatchError, WatchOutcome, Watcher,
 };

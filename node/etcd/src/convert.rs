@@ -1,8 +1,8 @@
 //! Conversions between etcd's keys, ranges and key-value pairs and those of the store.
 
 use bytes::Bytes;
-use hearth_etcd_api::{Code, proto};
-use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, Key, KeyRange, KeyValue, Record};
+use hearthdb_etcd_api::{Code, proto};
+use hearthdb_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, Key, KeyRange, KeyValue, Record};
 
 use crate::error::{Error, EtcdError};
 

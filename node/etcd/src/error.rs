@@ -1,13 +1,13 @@
 //! Errors of the etcd API, and the translation of Hearth's errors into them.
 
 use axum::http::StatusCode;
-use hearth_api::tokens::redact;
-use hearth_etcd_api::DecodeError;
-use hearth_node::request::problem::{self, Outcome, Problem};
-use hearth_node::request::record::Completion;
-use hearth_node::request::rejections::Limit;
-use hearth_node::security::certificates::CERTIFICATE_EXPIRED;
-use hearth_raft::{ReadError, WriteError};
+use hearthdb_api::tokens::redact;
+use hearthdb_etcd_api::DecodeError;
+use hearthdb_raft::{ReadError, WriteError};
+use hearthdb_server::request::problem::{self, Outcome, Problem};
+use hearthdb_server::request::record::Completion;
+use hearthdb_server::request::rejections::Limit;
+use hearthdb_server::security::certificates::CERTIFICATE_EXPIRED;
 use tonic::{Code, Status};
 
 /// Declares [`EtcdError`] from a table of variant, gRPC code and text.
@@ -225,7 +225,7 @@ impl From<DecodeError> for Error {
 mod tests {
     use std::time::Duration;
 
-    use hearth_raft::Rejection;
+    use hearthdb_raft::Rejection;
 
     use super::*;
 

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use hearth_etcd_api::proto::{self, ImportRequest, ImportResponse, MigrationLimits};
-use hearth_etcd_api::{Code, IMPORT_BYTES_MAX};
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::Problem;
-use hearth_raft::{Op, Reply, SESSION_KEYS_MAX, SESSIONS_MAX, SessionError, principal_share};
+use hearthdb_etcd_api::proto::{self, ImportRequest, ImportResponse, MigrationLimits};
+use hearthdb_etcd_api::{Code, IMPORT_BYTES_MAX};
+use hearthdb_raft::{Op, Reply, SESSION_KEYS_MAX, SESSIONS_MAX, SessionError, principal_share};
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::Problem;
 
 use crate::accounts;
 use crate::call::Call;

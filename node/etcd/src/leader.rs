@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bytes::Bytes;
-use hearth_node::limits::EtcdLimits;
-use hearth_node::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
-use hearth_raft::RaftStore;
+use hearthdb_raft::RaftStore;
+use hearthdb_server::limits::EtcdLimits;
+use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

@@ -5,18 +5,18 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::Problem;
-use hearth_raft::{
+use hearthdb_raft::{
     Action, Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State,
     is_valid_session_id,
 };
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::Problem;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};

@@ -1,12 +1,12 @@
 //! The etcd v3 API: a translation between etcd's messages and the
-//! [request layer](hearth_node::request).
+//! [request layer](hearthdb_server::request).
 //!
-//! The listener is a [`Server`](hearth_node::server::Server) like that of the HTTP API, with another
+//! The listener is a [`Server`](hearthdb_server::connections::Server) like that of the HTTP API, with another
 //! service. [`server`] finds the call in the table of [`methods`], authenticates it with [`auth`]
 //! and records its outcome. The [`transport`] is [`grpc`] or the JSON [`gateway`]. The handlers,
 //! such as those in [`kv`], [`watch`] and [`lease`], know neither: they take a [`call`] and a
 //! message, and return a message or an [`error`]. A large response is sent in [`pieces`]. etcd's
-//! clients do not retry, so every call is [patient](hearth_node::request::buffers).
+//! clients do not retry, so every call is [patient](hearthdb_server::request::buffers).
 //!
 //! **Invariants.** The adapter stores nothing: both APIs share one key space, and leases are
 //! sessions. An error has etcd's exact code and text wherever etcd has one, because clients match

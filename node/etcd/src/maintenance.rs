@@ -2,12 +2,12 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     AlarmAction, AlarmMember, AlarmRequest, AlarmResponse, AlarmType, EmptyRequest, EmptyResponse,
     HashKvRequest, HashResponse, StatusRequest, StatusResponse,
 };
-use hearth_node::request::admission::Work;
-use hearth_raft::RaftStore;
+use hearthdb_raft::RaftStore;
+use hearthdb_server::request::admission::Work;
 use serde_json::json;
 use tonic::Code;
 

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     EmptyResponse, Member, MemberAddRequest, MemberAddResponse, MemberListRequest,
     MemberListResponse, MemberRequest, MemberUpdateRequest, MoveLeaderRequest,
 };
-use hearth_node::addresses::parse_address;
-use hearth_node::request::node_state::{ETCD_URL_TOPIC, NodeState};
-use hearth_node::request::problem::Problem;
-use hearth_raft::{
+use hearthdb_raft::{
     ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, MemberRole, Risk,
     UNNAMED_MEMBER_PREFIX,
 };
+use hearthdb_server::addresses::parse_address;
+use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, NodeState};
+use hearthdb_server::request::problem::Problem;
 use tonic::Code;
 
 use crate::call::{Call, ListenerState, MemberUrl};
@@ -177,7 +177,7 @@ async fn list_after_change(call: &Call) -> Result<MemberListResponse, Error> {
     list(call, MemberListRequest { linearizable: true }).await
 }
 
-async fn current_members(call: &Call) -> Result<Vec<(u64, hearth_raft::Member, bool)>, Error> {
+async fn current_members(call: &Call) -> Result<Vec<(u64, hearthdb_raft::Member, bool)>, Error> {
     call.linearizable_view().await?;
     Ok(call.store().await?.local_members())
 }

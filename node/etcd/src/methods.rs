@@ -6,8 +6,8 @@ use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_etcd_api::path;
-use hearth_raft::Action::{self, Administer, Discover, Lease, Probe, Public, Read, Write};
+use hearthdb_etcd_api::path;
+use hearthdb_raft::Action::{self, Administer, Discover, Lease, Probe, Public, Read, Write};
 use tonic::Code;
 
 use crate::call::Call;

@@ -8,11 +8,11 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use hearth_etcd_api::proto::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
-use hearth_node::request::access::UNAUTHENTICATED;
-use hearth_node::request::health::{Check, format_check, ready_checks, unready_reason};
-use hearth_node::request::node_state::NodeState;
-use hearth_node::server::parameters::Parameters;
+use hearthdb_etcd_api::proto::{HealthCheckRequest, HealthCheckResponse, ServingStatus};
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::access::UNAUTHENTICATED;
+use hearthdb_server::request::health::{Check, format_check, ready_checks, unready_reason};
+use hearthdb_server::request::node_state::NodeState;
 use serde_json::json;
 use tonic::Code;
 

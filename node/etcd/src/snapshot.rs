@@ -10,9 +10,9 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
-use hearth_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
-use hearth_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
-use hearth_raft::{
+use hearthdb_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
+use hearthdb_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
+use hearthdb_raft::{
     ClusterOrigin, ForeignState, Key, Member, NewCluster, Record, RevisionPolicy, State,
     lock_name_of_key,
 };
@@ -148,7 +148,7 @@ impl Snapshot {
         revisions: RevisionPolicy,
     ) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
         Box::pin(async move {
-            let cluster = hearth_raft::restore_foreign(
+            let cluster = hearthdb_raft::restore_foreign(
                 self.state()?,
                 &mut |add| self.0.read_keys(|pair| add(stored_entry(pair))),
                 data_dir,

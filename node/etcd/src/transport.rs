@@ -8,10 +8,10 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream, FuturesUnordered};
-use hearth_etcd_api::Message;
-use hearth_etcd_api::proto::RangeResponse;
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::streams::IsStream;
+use hearthdb_etcd_api::Message;
+use hearthdb_etcd_api::proto::RangeResponse;
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::streams::IsStream;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};

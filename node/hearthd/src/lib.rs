@@ -9,8 +9,8 @@ use std::fs::File;
 use std::io;
 
 use hearth::{App, BoxError, Context, DevCluster};
-use hearth_compute::very_important_value::LOCK_VARIABLE;
-use hearth_http::endpoint::Endpoint;
+use hearthdb_compute::very_important_value::LOCK_VARIABLE;
+use hearthdb_http::endpoint::Endpoint;
 
 pub use crate::settings::ComputeSettings;
 

@@ -7,11 +7,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth::settings::{Check, Settings, parse_bytes, parse_duration};
-use hearth_compute::cpu::CpuConfig;
-use hearth_compute::local_program::config::{DESCRIPTORS_PER_RUN, LocalProgramConfig};
-use hearth_compute::pool::PoolConfig;
-use hearth_compute::very_important_value;
-use hearth_compute::very_important_value::LOCK_VARIABLE;
+use hearthdb_compute::cpu::CpuConfig;
+use hearthdb_compute::local_program::config::{DESCRIPTORS_PER_RUN, LocalProgramConfig};
+use hearthdb_compute::pool::PoolConfig;
+use hearthdb_compute::very_important_value;
+use hearthdb_compute::very_important_value::LOCK_VARIABLE;
 use tokio::sync::Semaphore;
 
 /// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6

@@ -7,7 +7,7 @@ use axum::handler::Handler;
 use axum::http::Method;
 use axum::response::Response;
 use futures_util::future::BoxFuture;
-use hearth_node::request::node_state::NodeState;
+use hearthdb_server::request::node_state::NodeState;
 
 use crate::extract::Input;
 use crate::permissions::Permission;

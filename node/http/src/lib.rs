@@ -1,4 +1,4 @@
-//! The HTTP API: a translation between HTTP and the [request layer](hearth_node::request).
+//! The HTTP API: a translation between HTTP and the [request layer](hearthdb_server::request).
 //!
 //! A request passes through these modules in order. [`router`] selects its [`route`]. [`exchange`]
 //! assigns its ID and checks its [`permissions`]. The handler is in [`api`], which has one file per

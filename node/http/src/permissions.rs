@@ -2,12 +2,12 @@
 //! [`routes`](crate::routes).
 
 use axum::http::{HeaderMap, Uri};
-use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::first_value;
-use hearth_raft::{Action, KeyRange};
+use hearthdb_raft::{Action, KeyRange};
+use hearthdb_server::connections::parameters::first_value;
+use hearthdb_server::request::access::authorization::Authorization;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 
 use crate::extract::path;
 use crate::extract::preconditions::parse_fences;

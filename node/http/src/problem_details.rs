@@ -6,8 +6,8 @@ use axum::http::header::{
     CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE,
 };
 use axum::response::Response;
-use hearth_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
-use hearth_node::request::problem::{Code, Problem};
+use hearthdb_api::headers::{HEARTH_OLDEST_REVISION, HEARTH_RISK, PROBLEM_JSON};
+use hearthdb_server::request::problem::{Code, Problem};
 
 /// Writes the body of a response that carries a [`Problem`].
 pub(super) fn render_body(response: &mut Response, request_id: &HeaderValue) {

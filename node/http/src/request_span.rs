@@ -6,10 +6,10 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
-use hearth_monitoring::traces::{Span, Tracer};
-use hearth_node::request::metrics::method_label;
-use hearth_node::request::streams::IsStream;
-use hearth_node::server::guarded_body::GuardedBody;
+use hearthdb_monitoring::traces::{Span, Tracer};
+use hearthdb_server::connections::guarded_body::GuardedBody;
+use hearthdb_server::request::metrics::method_label;
+use hearthdb_server::request::streams::IsStream;
 
 /// Header that returns the request's trace context to the client:
 /// <https://www.w3.org/TR/trace-context-2/#traceresponse-header>.

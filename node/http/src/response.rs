@@ -1,8 +1,8 @@
 //! Helpers shared by responses: store headers and page limits.
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
-use hearth_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
-use hearth_raft::{RaftStore, Record};
+use hearthdb_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
+use hearthdb_raft::{RaftStore, Record};
 use serde::Serialize;
 
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.

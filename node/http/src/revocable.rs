@@ -6,9 +6,9 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, Bytes, HttpBody};
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use hearth_node::request::access::authorization::Authorization;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
+use hearthdb_server::request::access::authorization::Authorization;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 use hyper::body::{Frame, SizeHint};
 
 /// Checks `authorization` after each frame of `body` is produced, and while it is idle. An event

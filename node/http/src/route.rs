@@ -7,9 +7,9 @@ use axum::extract::Request;
 use axum::http::header::ALLOW;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::metrics::RouteMetrics;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::{Code, Problem};
+use hearthdb_server::request::metrics::RouteMetrics;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::endpoint::{Endpoint, HandlerFn};
 use crate::extract::Input;

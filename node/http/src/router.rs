@@ -16,11 +16,11 @@ use axum::http::{Extensions, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, MethodRouter, any, any_service};
 use futures_util::FutureExt;
-use hearth_node::request::metrics::UNKNOWN_ROUTE;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::server::parameters::has_wait;
-use hearth_node::server::{self, ApiSurface};
-use hearth_store::{Code, Error};
+use hearthdb_server::connections::parameters::has_wait;
+use hearthdb_server::connections::{self, ApiSurface};
+use hearthdb_server::request::metrics::UNKNOWN_ROUTE;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_store::{Code, Error};
 use tower::layer::layer_fn;
 use tower::{Service, ServiceExt};
 
@@ -43,7 +43,7 @@ pub fn service(
     application: Option<Arc<OnceLock<Router>>>,
     surface: ApiSurface,
     cors_origins: &[String],
-) -> anyhow::Result<server::Service> {
+) -> anyhow::Result<connections::Service> {
     let node_name = HeaderValue::from_str(&node.name)?;
     let mut routes = Vec::new();
     let mut new_route = |metrics, allow, requirements| {
@@ -91,7 +91,7 @@ pub fn service(
     let router = router.with_state(());
     let mut state = Extensions::new();
     state.insert(RouteTable::from(routes));
-    Ok(server::Service { router, state, serves_grpc: false, is_long_poll: has_wait })
+    Ok(connections::Service { router, state, serves_grpc: false, is_long_poll: has_wait })
 }
 
 /// Fails if a route of `application` matches one of Hearth's paths, which it would never receive on

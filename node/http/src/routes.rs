@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use bytes::Bytes;
-use hearth_node::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
-use hearth_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
+use hearthdb_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
+use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
 
 use crate::api::logs::rpc;
 use crate::api::{

@@ -4,8 +4,8 @@
 //! Lines go to the ordinary log under the target [`TARGET`], regardless of `log.level`. They never
 //! contain headers, bodies or values, and a denied request is identified only by its route.
 
-use hearth_api::tokens::redact;
-use hearth_raft::{KeyRange, TxnOp};
+use hearthdb_api::tokens::redact;
+use hearthdb_raft::{KeyRange, TxnOp};
 
 /// The log target of audit lines.
 pub const TARGET: &str = "audit";

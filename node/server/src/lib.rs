@@ -1,12 +1,12 @@
 //! The layers of a node beneath its APIs. Each uses only those below it:
 //!
-//! 1. [`server`] has listeners and connections.
+//! 1. [`connections`] has listeners and connections.
 //! 2. [`transactions`] has the `Store` of an application, and the queue for busy keys.
 //! 3. [`request`] has authentication, admission control, reads and writes.
 //! 4. [`security`] has credentials.
 //!
 //! `hearthdb-http` and `hearthdb-etcd` translate between their protocols and the request layer, and
-//! `hearth` starts them. All replicated state is accessed through `hearth_raft::RaftStore`.
+//! `hearth` starts them. All replicated state is accessed through `hearthdb_raft::RaftStore`.
 //!
 //! **Invariants.** Every queue, body and connection table has a configurable limit.
 
@@ -19,19 +19,19 @@
 pub mod addresses;
 pub mod audit;
 pub mod chunk_writer;
+pub mod connections;
 pub mod limits;
 pub mod request;
 pub mod runtime;
 pub mod security;
-pub mod server;
 pub mod transactions;
 
 // The store does not depend on the API crate, so each declares these limits.
 const _: () = {
-    use hearth_api::limits;
-    assert!(limits::KEY_BYTES_MAX == hearth_raft::KEY_BYTES_MAX);
-    assert!(limits::VALUE_BYTES_MAX == hearth_raft::VALUE_BYTES_MAX);
-    assert!(limits::CONTENT_TYPE_BYTES_MAX == hearth_raft::CONTENT_TYPE_BYTES_MAX);
-    assert!(limits::NAME_BYTES_MAX == hearth_raft::NAME_BYTES_MAX);
-    assert!(limits::TTL_MS_MAX == hearth_raft::TTL_MS_MAX);
+    use hearthdb_api::limits;
+    assert!(limits::KEY_BYTES_MAX == hearthdb_raft::KEY_BYTES_MAX);
+    assert!(limits::VALUE_BYTES_MAX == hearthdb_raft::VALUE_BYTES_MAX);
+    assert!(limits::CONTENT_TYPE_BYTES_MAX == hearthdb_raft::CONTENT_TYPE_BYTES_MAX);
+    assert!(limits::NAME_BYTES_MAX == hearthdb_raft::NAME_BYTES_MAX);
+    assert!(limits::TTL_MS_MAX == hearthdb_raft::TTL_MS_MAX);
 };

@@ -1,5 +1,5 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
-//! limits of [`hearth_api::limits`].
+//! limits of [`hearthdb_api::limits`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

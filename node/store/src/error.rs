@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum_core::BoxError;
 use axum_core::response::{IntoResponse, Response};
-use hearth_api::error::{Code, Outcome, ProblemDetails};
-use hearth_api::headers::PROBLEM_JSON;
+use hearthdb_api::error::{Code, Outcome, ProblemDetails};
+use hearthdb_api::headers::PROBLEM_JSON;
 use http::StatusCode;
 use http::header::{CONTENT_TYPE, RETRY_AFTER};
 

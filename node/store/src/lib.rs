@@ -2,7 +2,7 @@
 //! the same code runs within a node and in another process.
 //!
 //! A [`Store`] validates and encodes its arguments, and passes them to a backend: the node's request
-//! layer, or the HTTP client. The tests of both are in `node/hearth/tests/library`.
+//! layer, or the HTTP client. The tests of both are in `node/hearthdb/tests/library`.
 
 #![warn(missing_debug_implementations)]
 
@@ -32,7 +32,7 @@ use std::sync::Arc;
 pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
 pub use error::{Error, Result};
-pub use hearth_api::error::{Code, Outcome};
+pub use hearthdb_api::error::{Code, Outcome};
 use http::request::Parts;
 pub use id::Id;
 pub use index::{Composite, Index};

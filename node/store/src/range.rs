@@ -1,6 +1,6 @@
 //! Ranges of keys.
 
-use hearth_index::IndexDefinition;
+use hearthdb_index::IndexDefinition;
 
 use crate::{Code, Error, Result};
 

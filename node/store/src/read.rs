@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use futures_util::{StreamExt, TryStreamExt};
-use hearth_api::kv::PAGE_KEYS_MAX;
+use hearthdb_api::kv::PAGE_KEYS_MAX;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{KeyRange, Page, PageRequest, Projection};

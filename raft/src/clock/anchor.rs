@@ -8,8 +8,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_state::sys;
-use hearth_storage::disk::marker;
+use hearthdb_state::sys;
+use hearthdb_storage::disk::marker;
 
 /// Maximum plausible downtime of the entire cluster, long enough to cover a holiday. If the wall
 /// clock indicates more, it is assumed to be wrong, since a mistaken date is usually off by at

@@ -30,12 +30,12 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use hearth_state::command::batch::CommandBatch;
-use hearth_state::threads::pipeline::Pipeline;
-use hearth_state::threads::yielding::yield_to_others;
-use hearth_state::types::raft::{Responder, TypeConfig};
-use hearth_state::types::write_outcome::ProposeError;
-use hearth_storage::log::in_flight_sync::StallDetector;
+use hearthdb_state::command::batch::CommandBatch;
+use hearthdb_state::threads::pipeline::Pipeline;
+use hearthdb_state::threads::yielding::yield_to_others;
+use hearthdb_state::types::raft::{Responder, TypeConfig};
+use hearthdb_state::types::write_outcome::ProposeError;
+use hearthdb_storage::log::in_flight_sync::StallDetector;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::ClientWriteError;
@@ -465,8 +465,8 @@ async fn next_completed(
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::command::Command;
-    use hearth_state::command::op::Op;
+    use hearthdb_state::command::Command;
+    use hearthdb_state::command::op::Op;
     use tokio::time::advance;
 
     use super::*;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
-use hearth_storage::disk::space::{DiskMonitor, DiskSpace};
+use hearthdb_storage::disk::space::{DiskMonitor, DiskSpace};
 
 use crate::transport::rpc::message::CapacityV1;
 

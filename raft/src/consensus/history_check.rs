@@ -11,7 +11,7 @@
 //!   if their IDs do not. Reads wait for the result, entries only briefly, and heartbeats not at all.
 //!
 //! A deposed leader lacks committed entries too. A difference therefore
-//! [quarantines](hearth_storage::quarantine) this node only if Raft would follow the leader, or a
+//! [quarantines](hearthdb_storage::quarantine) this node only if Raft would follow the leader, or a
 //! quorum confirms it.
 //!
 //! **Known limitation.** Purged entries cannot be compared. A snapshot then replaces this node's
@@ -21,10 +21,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::threads::blocking::blocking;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_storage::log::LogStore;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_storage::log::LogStore;
+use hearthdb_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 

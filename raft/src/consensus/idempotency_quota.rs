@@ -10,11 +10,11 @@
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
-use hearth_state::command::Command;
-use hearth_state::command::context::principal_share;
-use hearth_state::command::op::{Idempotency, IdempotencyKey};
-use hearth_state::state::contents::State;
-use hearth_state::types::write_outcome::ProposeError;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::context::principal_share;
+use hearthdb_state::command::op::{Idempotency, IdempotencyKey};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::types::write_outcome::ProposeError;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::state_machine::StateHandle;
@@ -145,7 +145,7 @@ fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) ->
 mod tests {
     use std::sync::Arc;
 
-    use hearth_state::command::op::Op;
+    use hearthdb_state::command::op::Op;
 
     use super::*;
     use crate::clock::cluster_clock::BootTime;

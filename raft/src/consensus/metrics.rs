@@ -1,7 +1,7 @@
 //! Metrics for writes and reads that go through Raft.
 
-use hearth_monitoring::metrics::{counter_vec, histogram};
-use hearth_state::types::write_outcome::ProposeError;
+use hearthdb_monitoring::metrics::{counter_vec, histogram};
+use hearthdb_state::types::write_outcome::ProposeError;
 use prometheus::{Histogram, IntCounter, IntCounterVec, Registry};
 
 /// Metrics for requests to the store.

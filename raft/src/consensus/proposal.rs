@@ -1,8 +1,8 @@
 //! Tracks a command from submission until its result is delivered.
 
-use hearth_monitoring::traces::Span;
-use hearth_state::command::Command;
-use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
+use hearthdb_monitoring::traces::Span;
+use hearthdb_state::command::Command;
+use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 

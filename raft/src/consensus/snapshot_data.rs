@@ -1,7 +1,7 @@
 //! The snapshot data type used with openraft.
 
-use hearth_storage::checkpoint::incoming::ReceivedSnapshot;
-use hearth_storage::checkpoint::outgoing::PinnedCheckpoint;
+use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;
+use hearthdb_storage::checkpoint::outgoing::PinnedCheckpoint;
 
 /// The contents of a snapshot, on either the sending or the receiving side.
 #[derive(Debug)]

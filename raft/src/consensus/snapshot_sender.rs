@@ -14,10 +14,10 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearth_state::threads::blocking::blocking;
-use hearth_state::types::membership_codec::StoredMembershipV2;
-use hearth_state::types::raft::{TypeConfig, Vote};
-use hearth_storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::types::membership_codec::StoredMembershipV2;
+use hearthdb_state::types::raft::{TypeConfig, Vote};
+use hearthdb_storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};
 use openraft::raft::SnapshotResponse;
 
 use crate::transport::frame;

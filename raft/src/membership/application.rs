@@ -1,7 +1,7 @@
 //! The application that a node runs, which must be the one that its cluster has recorded.
 //!
 //! A node compares the names before it joins, when it opens its data, and
-//! [while it runs](crate::store::background::application). This protects against mistakes, not
+//! [while it runs](crate::store::maintenance::application). This protects against mistakes, not
 //! against a node that gives a false name.
 
 /// The program that uses the store.

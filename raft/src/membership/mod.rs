@@ -4,7 +4,7 @@
 //! roles, and the cluster's feature level. A node's configuration is only used for bootstrapping
 //! and joining, and as a hint for locating peers.
 //!
-//! **Changes.** Any node accepts a [`Change`](hearth_state::types::member_change::Change) and
+//! **Changes.** Any node accepts a [`Change`](hearthdb_state::types::member_change::Change) and
 //! forwards it to the leader. The leader plans it, rejects it if it is invalid or unsafe, and
 //! otherwise replicates it. Only one change runs at a time. If a majority of the old voters may be
 //! disjoint from one of the new voters, the change uses joint consensus. A leader that finds an
@@ -21,7 +21,7 @@
 //! **Feature levels.** Each member record stores the cluster's feature level. The features of a
 //! level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which
 //! requires every member to support it. A node neither joins nor serves a cluster below the level of
-//! the previous release; see `hearth_storage::disk::upgrade`.
+//! the previous release; see `hearthdb_storage::disk::upgrade`.
 //!
 //! | Module | Purpose |
 //! |---|---|

@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use hearth_storage::backup::BackupError;
-use hearth_storage::disk::data_dir::DataDirError;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_storage::backup::BackupError;
+use hearthdb_storage::disk::data_dir::DataDirError;
+use hearthdb_storage::quarantine::Divergence;
 
 use crate::store::errors::OpenError;
 

@@ -6,17 +6,17 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use hearth_state::command::accounts::Accounts;
-use hearth_state::command::check::check_restored_entry;
-use hearth_state::command::key::Key;
-use hearth_state::command::op::{IMPORT_REVISION_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
-use hearth_state::command::query::KeyValue;
-use hearth_state::state::auth::ACCOUNTS_KEY;
-use hearth_state::state::contents::State;
-use hearth_state::state::record::{Metadata, Record, inline_bytes_max};
-use hearth_state::state::sessions::{encode_session, session_expiry};
-use hearth_state::types::member::Member;
-use hearth_storage::disk::data_dir::DataDir;
+use hearthdb_state::command::accounts::Accounts;
+use hearthdb_state::command::check::check_restored_entry;
+use hearthdb_state::command::key::Key;
+use hearthdb_state::command::op::{IMPORT_REVISION_MAX, SESSION_TTL_MS_MAX, is_valid_session_id};
+use hearthdb_state::command::query::KeyValue;
+use hearthdb_state::state::auth::ACCOUNTS_KEY;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::record::{Metadata, Record, inline_bytes_max};
+use hearthdb_state::state::sessions::{encode_session, session_expiry};
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::disk::data_dir::DataDir;
 
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;

@@ -18,7 +18,7 @@
 //! 2020, and the history starts empty. Only a switch from another store keeps the revision.
 //!
 //! **Crash safety.** New data is written to a staging directory and then replaces the old data
-//! atomically. See [`hearth_storage::disk::staging_dir`].
+//! atomically. See [`hearthdb_storage::disk::staging_dir`].
 
 pub(crate) mod error;
 pub(crate) mod foreign;

@@ -6,28 +6,28 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::command::reply::Reply;
-use hearth_state::fs;
-use hearth_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use hearth_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
-use hearth_state::state::history::History;
-use hearth_state::state::indexes::INDEX_PREFIX;
-use hearth_state::state::locks::lock_name_of_key;
-use hearth_state::state::once::is_once_key;
-use hearth_state::sys::free_disk_bytes;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::{Membership, StoredMembership};
-use hearth_state::value_log::ValueDirectory;
-use hearth_state::value_log::builder::ValueImporter;
-use hearth_storage::checkpoint;
-use hearth_storage::disk::data_dir::{
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::fs;
+use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
+use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
+use hearthdb_state::state::history::History;
+use hearthdb_state::state::indexes::INDEX_PREFIX;
+use hearthdb_state::state::locks::lock_name_of_key;
+use hearthdb_state::state::once::is_once_key;
+use hearthdb_state::sys::free_disk_bytes;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::{Membership, StoredMembership};
+use hearthdb_state::value_log::ValueDirectory;
+use hearthdb_state::value_log::builder::ValueImporter;
+use hearthdb_storage::checkpoint;
+use hearthdb_storage::disk::data_dir::{
     ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
 };
-use hearth_storage::disk::marker;
-use hearth_storage::disk::staging_dir::StagingDir;
-use hearth_storage::log::{LogOptions, LogStore};
+use hearthdb_storage::disk::marker;
+use hearthdb_storage::disk::staging_dir::StagingDir;
+use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 

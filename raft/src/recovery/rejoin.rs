@@ -16,21 +16,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use hearth_state::storage_error::is_corruption;
-use hearth_state::types::member::Member;
-use hearth_storage::checkpoint::verify::stored_membership;
-use hearth_storage::disk::data_dir::{
+use hearthdb_state::storage_error::is_corruption;
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::checkpoint::verify::stored_membership;
+use hearthdb_storage::disk::data_dir::{
     DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
 };
-use hearth_storage::disk::staging_dir::StagingDir;
-use hearth_storage::disk::{marker, staging_dir};
-use hearth_storage::quarantine;
+use hearthdb_storage::disk::staging_dir::StagingDir;
+use hearthdb_storage::disk::{marker, staging_dir};
+use hearthdb_storage::quarantine;
 
 use crate::membership::join::client::JoinClient;
 use crate::recovery::error::RecoveryError;
-use crate::store::background::{refusal, superseded};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
+use crate::store::repair::{refusal, superseded};
 use crate::store::startup::storage;
 
 /// Timeout for finding a leader with a quorum.

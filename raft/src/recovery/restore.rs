@@ -5,14 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearth_state::fs;
-use hearth_state::state::contents::State;
-use hearth_state::types::member::Member;
-use hearth_storage::backup::{BackupError, BackupReader};
-use hearth_storage::disk::data_dir::{
+use hearthdb_state::fs;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::backup::{BackupError, BackupReader};
+use hearthdb_storage::disk::data_dir::{
     BOOTSTRAP_FILE, DataDir, DataDirError, LOCK_FILE, LOG_DIR, STATE_DIR, is_system_entry,
 };
-use hearth_storage::disk::staging_dir::STAGING_DIR;
+use hearthdb_storage::disk::staging_dir::STAGING_DIR;
 
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;

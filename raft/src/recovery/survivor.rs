@@ -10,23 +10,23 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearth_state::command::Command;
-use hearth_state::command::key::{INTERNAL_KEY_PREFIX, Key};
-use hearth_state::command::op::{Op, Txn, TxnOp};
-use hearth_state::state::contents::State;
-use hearth_state::state::history::Changes;
-use hearth_state::state::index_trees::IndexTrees;
-use hearth_state::state::record::Record;
-use hearth_state::state::value_reads::ReadMode;
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::{Entry, LogId};
-use hearth_state::value_log::ValueRef;
-use hearth_state::value_log::builder::ValueImporter;
-use hearth_storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
-use hearth_storage::disk::staging_dir;
-use hearth_storage::log::lost_entries::LostEntries;
-use hearth_storage::quarantine;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key};
+use hearthdb_state::command::op::{Op, Txn, TxnOp};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::Changes;
+use hearthdb_state::state::index_trees::IndexTrees;
+use hearthdb_state::state::record::Record;
+use hearthdb_state::state::value_reads::ReadMode;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::{Entry, LogId};
+use hearthdb_state::value_log::ValueRef;
+use hearthdb_state::value_log::builder::ValueImporter;
+use hearthdb_storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_identity};
+use hearthdb_storage::disk::staging_dir;
+use hearthdb_storage::log::lost_entries::LostEntries;
+use hearthdb_storage::quarantine;
 use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
 
@@ -287,9 +287,9 @@ fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::command::level::LEVEL_LATEST;
-    use hearth_state::command::op::Attachment;
-    use hearth_state::state::record::ValueV1;
+    use hearthdb_state::command::level::LEVEL_LATEST;
+    use hearthdb_state::command::op::Attachment;
+    use hearthdb_state::state::record::ValueV1;
     use tempfile::TempDir;
 
     use super::*;

@@ -5,11 +5,11 @@ use std::error::Error;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_state::command::key::KeyRange;
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::{Reply, TxnResult};
-use hearth_state::state::contents::View;
-use hearth_state::types::write_outcome::CommittedWrite;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::{Reply, TxnResult};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 
 use crate::RangeRequest;
 use crate::simulation::application;

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::raft::StoredMembership;
+use hearthdb_state::types::raft::StoredMembership;
 use tempfile::TempDir;
 use turmoil::Sim;
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use hearth_storage::log::simulated::synced_end_offset;
+use hearthdb_storage::log::simulated::synced_end_offset;
 
 use crate::simulation::cluster::{Cluster, Name, value_of};
 use crate::simulation::history::Files;

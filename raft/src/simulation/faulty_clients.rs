@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use hearth_state::command::key::KeyRange;
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::Reply;
-use hearth_state::watch::watcher::WatchOutcome;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::watch::watcher::WatchOutcome;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::simulation::clients::now;

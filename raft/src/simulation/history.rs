@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::list_append::Transaction;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use hearth_storage::log::simulated::set_fsync_delay;
+use hearthdb_storage::log::simulated::set_fsync_delay;
 use turmoil::Sim;
 
 use crate::simulation::cluster::{Cluster, Name};

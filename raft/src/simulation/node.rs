@@ -6,8 +6,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::command::op::Op;
-use hearth_state::types::member::{Member, MemberRole};
+use hearthdb_state::command::op::Op;
+use hearthdb_state::types::member::{Member, MemberRole};
 use prometheus::Registry;
 use tokio::time::sleep;
 

@@ -9,9 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_state::types::member_change::{Change, ChangeMode, ChangeRequest};
-use hearth_state::types::member_change_error::Risk;
-use hearth_storage::log::simulated::set_fsync_delay;
+use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeRequest};
+use hearthdb_state::types::member_change_error::Risk;
+use hearthdb_storage::log::simulated::set_fsync_delay;
 use tokio::time::sleep;
 
 use crate::simulation::WALL_CLOCK_SKEW;

@@ -43,12 +43,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use goldenscript::{Command, Context, Runner};
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::Reply;
-use hearth_state::types::write_outcome::CommittedWrite;
-use hearth_storage::disk::data_dir::{LOG_DIR, STATE_DIR};
-use hearth_storage::log::simulated::set_fsync_delay;
-use hearth_storage::spare::SpareFiles;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::types::write_outcome::CommittedWrite;
+use hearthdb_storage::disk::data_dir::{LOG_DIR, STATE_DIR};
+use hearthdb_storage::log::simulated::set_fsync_delay;
+use hearthdb_storage::spare::SpareFiles;
 use turmoil::Sim;
 
 use crate::simulation::cluster::{Cluster, Workload};
@@ -419,7 +419,7 @@ fn parse_duration(argument: Option<&str>) -> ScriptResult<Duration> {
     Ok(humantime::parse_duration(argument.ok_or("missing duration argument")?)?)
 }
 
-fn format_value(view: &hearth_state::state::contents::View, key: &str) -> String {
+fn format_value(view: &hearthdb_state::state::contents::View, key: &str) -> String {
     read_label(view, key).map_or("not found".into(), |(_, value)| value)
 }
 
@@ -448,11 +448,11 @@ fn run_each_in_a_child() {
         "../state/src/state/idempotency.txt",
         "membership/join/slow_replacement.txt",
         "store/api/access.txt",
-        "store/background/slow_disks.txt",
-        "store/background/slow_links.txt",
-        "store/background/failure_detector.txt",
-        "store/background/leader_placement.txt",
-        "store/background/purge_log.txt",
+        "store/failover/slow_disks.txt",
+        "store/failover/slow_links.txt",
+        "store/failover/failure_detector.txt",
+        "store/failover/leader_placement.txt",
+        "store/maintenance/purge_log.txt",
         "store/startup/checkpoint_repair.txt",
     ];
     let failed: Vec<String> = scripts

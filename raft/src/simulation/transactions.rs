@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_state::command::key::KeyRange;
-use hearth_state::command::op::{Op, Precondition, Predicate, Txn};
-use hearth_state::command::reply::Reply;
-use hearth_state::state::contents::State;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{Op, Precondition, Predicate, Txn};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::State;
 
 use crate::simulation::clients::now;
 use crate::simulation::history::{ClientOp, HistoryEntry};

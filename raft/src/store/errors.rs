@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use hearth_state::command::index::IndexViolation;
-use hearth_state::command::reply::Rejection;
-use hearth_state::state::event::EventId;
-use hearth_state::storage_error::is_corruption;
-use hearth_storage::disk::data_dir::DataDirError;
-use hearth_storage::log::lost_entries::LostEntries;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::command::index::IndexViolation;
+use hearthdb_state::command::reply::Rejection;
+use hearthdb_state::state::event::EventId;
+use hearthdb_state::storage_error::is_corruption;
+use hearthdb_storage::disk::data_dir::DataDirError;
+use hearthdb_storage::log::lost_entries::LostEntries;
+use hearthdb_storage::quarantine::Divergence;
 
 use crate::membership::bootstrap::policy::BootstrapError;
 use crate::transport::handshake::message::HandshakeRejection;

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_monitoring::traces::{TraceContext, Tracer};
-use hearth_state::command::Command;
-use hearth_state::types::member::Member;
-use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest};
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
+use hearthdb_monitoring::traces::{TraceContext, Tracer};
+use hearthdb_state::command::Command;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member_change::{ChangeOutcome, ChangeRequest};
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;

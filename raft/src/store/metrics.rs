@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearth_monitoring::metrics::{counter, counter_vec, gauge, gauge_vec};
-use hearth_state::types::raft::{LogId, TypeConfig};
-use hearth_storage::disk::metrics::DiskGauges;
-use hearth_storage::log::metrics::LogGauges;
+use hearthdb_monitoring::metrics::{counter, counter_vec, gauge, gauge_vec};
+use hearthdb_state::types::raft::{LogId, TypeConfig};
+use hearthdb_storage::disk::metrics::DiskGauges;
+use hearthdb_storage::log::metrics::LogGauges;
 use openraft::Instant as _;
 use openraft::metrics::RaftMetrics;
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};

@@ -11,16 +11,20 @@
 //! | `sessions` | session renewal and expiry |
 //! | `verification` | compares the replicas' states |
 //! | `leadership_transfer` | transfers leadership to another voter |
-//! | `background` | checkpoints, compaction, scrub and repair, key expiry and failure detection |
+//! | `failover` | tasks that replace a failed leader |
+//! | `repair` | tasks that find and repair damaged files |
+//! | `maintenance` | tasks for checkpoints, compaction, key expiry and index builds |
 
 pub(crate) mod api;
-pub(crate) mod background;
 pub(crate) mod errors;
+pub(crate) mod failover;
 mod leader_router;
 pub(crate) mod leadership_transfer;
+pub(crate) mod maintenance;
 mod metrics;
 pub(crate) mod options;
 mod read_barrier;
+pub(crate) mod repair;
 mod replicas;
 mod rpc_server;
 mod sessions;
@@ -34,17 +38,17 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::future::BoxFuture;
-use hearth_state::state::contents::View;
-use hearth_state::threads::blocking::BlockingPool;
-use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest};
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::watch::Watches;
-use hearth_storage::backup::Backup;
-use hearth_storage::checkpoint::Checkpoints;
-use hearth_storage::disk::data_dir::{DataDir, Identity};
-use hearth_storage::disk::space::DiskMonitor;
-use hearth_storage::log::LogStore;
-use hearth_storage::log::in_flight_sync::StallDetector;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::threads::blocking::BlockingPool;
+use hearthdb_state::types::member_change::{ChangeOutcome, ChangeRequest};
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::backup::Backup;
+use hearthdb_storage::checkpoint::Checkpoints;
+use hearthdb_storage::disk::data_dir::{DataDir, Identity};
+use hearthdb_storage::disk::space::DiskMonitor;
+use hearthdb_storage::log::LogStore;
+use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -72,7 +76,7 @@ pub struct RaftStore {
     state: StateHandle,
     watches: Arc<Watches>,
     checkpoints: Arc<Checkpoints>,
-    collection_requests: background::history::CollectionRequests,
+    collection_requests: maintenance::history::CollectionRequests,
     scans: BlockingPool,
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
@@ -126,7 +130,7 @@ impl RaftStore {
         {
             assign_ids(&options.name, &options.initial_cluster)?;
         }
-        Ok(hearth_storage::disk::upgrade::check_level(&options.data_dir)?)
+        Ok(hearthdb_storage::disk::upgrade::check_level(&options.data_dir)?)
     }
 
     /// Returns this node's identity and cluster ID.

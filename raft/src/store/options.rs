@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_monitoring::traces::Tracer;
-use hearth_state::types::member::Member;
+use hearthdb_monitoring::traces::Tracer;
+use hearthdb_state::types::member::Member;
 
 use crate::membership::application::Application;
 use crate::membership::bootstrap::policy::BootstrapPolicy;

@@ -1,4 +1,4 @@
-//! Delivers this node's [requests for data](hearth_state::value_log::replicas) that it cannot read,
+//! Delivers this node's [requests for data](hearthdb_state::value_log::replicas) that it cannot read,
 //! and responds to those of the other members.
 //!
 //! A request is a topic on the admin channel, so that a large value never delays a vote. It goes to
@@ -13,20 +13,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
-use hearth_state::codec;
-use hearth_state::command::key::{Key, KeyRange};
-use hearth_state::mvcc::replica;
-use hearth_state::state::contents::State;
-use hearth_state::threads::blocking::{BlockingPool, blocking};
-use hearth_state::types::member::Member;
-use hearth_state::value_log::ValueRef;
-use hearth_state::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
+use hearthdb_state::codec;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::replica;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::threads::blocking::{BlockingPool, blocking};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::value_log::ValueRef;
+use hearthdb_state::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::StateHandle;
-use crate::store::background::history::GarbageCollector;
 use crate::store::leader_router::REPORT_TIMEOUT;
+use crate::store::maintenance::history::GarbageCollector;
 use crate::store::status::RepairReport;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
@@ -255,7 +255,7 @@ pub(super) async fn respond(
 
 /// Discards this node's state if it cannot apply an entry that a majority has applied, because
 /// no member has the deciding value any more. The leader then sends a snapshot. See
-/// `hearth_storage::checkpoint::discard` for why this is safe.
+/// `hearthdb_storage::checkpoint::discard` for why this is safe.
 pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peers: Arc<Peers>) {
     loop {
         tokio::time::sleep(TIMEOUT).await;
@@ -299,7 +299,7 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::command::key::KeyRange;
+    use hearthdb_state::command::key::KeyRange;
 
     use super::*;
     use crate::testing::golden;

@@ -6,9 +6,9 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_state::codec;
-use hearth_state::threads::blocking::blocking;
-use hearth_storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
+use hearthdb_state::codec;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
 use tokio::sync::mpsc;
 
 use crate::consensus::snapshot_sender::SNAPSHOT_CHUNK_BYTES;

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::member::Member;
-use hearth_storage::disk::space::{BALLAST_BYTES, DiskMonitor};
-use hearth_storage::log::LogStore;
-use hearth_storage::log::in_flight_sync::StallDetector;
-use hearth_storage::log::lost_entries::LostEntries;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::disk::space::{BALLAST_BYTES, DiskMonitor};
+use hearthdb_storage::log::LogStore;
+use hearthdb_storage::log::in_flight_sync::StallDetector;
+use hearthdb_storage::log::lost_entries::LostEntries;
+use hearthdb_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::consensus::state_machine::{Raft, StateHandle};
@@ -22,7 +22,7 @@ pub struct ClusterStatus {
     /// The reporting node's own status.
     pub node: NodeStatus,
     /// The feature level that every member supports. See
-    /// [`Change::Upgrade`](hearth_state::types::member_change::Change::Upgrade).
+    /// [`Change::Upgrade`](hearthdb_state::types::member_change::Change::Upgrade).
     pub feature_level: u16,
     /// Whether a change of voters is in progress. If so, `members` already reflects it, and during
     /// joint consensus includes the outgoing voters too.

@@ -2,10 +2,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::raft::{LogId, Membership, StoredMembership};
-use hearth_storage::checkpoint;
-use hearth_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, read_identity};
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::types::raft::{LogId, Membership, StoredMembership};
+use hearthdb_storage::checkpoint;
+use hearthdb_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, read_identity};
 use prometheus::Registry;
 
 use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};

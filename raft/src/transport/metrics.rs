@@ -1,6 +1,6 @@
 //! Metrics for peer connections and snapshot transfers.
 
-use hearth_monitoring::metrics::{counter, gauge, gauge_vec};
+use hearthdb_monitoring::metrics::{counter, gauge, gauge_vec};
 use prometheus::{IntCounter, IntGauge, IntGaugeVec, Registry};
 
 use crate::transport::handshake::message::Channel;

@@ -29,7 +29,7 @@
 
 // The shared test support names this crate as the crates above it do.
 #[cfg(test)]
-extern crate self as hearth_state;
+extern crate self as hearthdb_state;
 
 pub mod codec;
 pub mod command;

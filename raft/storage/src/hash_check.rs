@@ -17,12 +17,12 @@
 
 use std::sync::Arc;
 
-use hearth_state::snapshot::items;
-use hearth_state::snapshot::items::StateEntry;
-use hearth_state::state::contents::{State, View};
-use hearth_state::state::hash;
-use hearth_state::threads::background;
-use hearth_state::threads::throttle::{Throttle, ThrottleControl};
+use hearthdb_state::snapshot::items;
+use hearthdb_state::snapshot::items::StateEntry;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::hash;
+use hearthdb_state::threads::background;
+use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use parking_lot::Mutex;
 
 /// Number of keys, age lists and cached responses hashed between throttle checks.
@@ -139,7 +139,7 @@ fn digest(
 mod tests {
     use std::time::Duration;
 
-    use hearth_state::state::record::{Record, ValueV1};
+    use hearthdb_state::state::record::{Record, ValueV1};
 
     use super::*;
     use crate::testing::fixtures::{apply_next, put, sample_state, set_term};

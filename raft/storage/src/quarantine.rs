@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
-use hearth_state::fs;
+use hearthdb_state::fs;
 use tokio::sync::watch;
 
 use crate::disk::marker;

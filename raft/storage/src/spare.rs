@@ -3,7 +3,7 @@
 //!
 //! A repair at startup deletes no value file. It moves the files that it replaces to `spare/`. The
 //! running node searches them for each value that no member supplies, and deletes them once it has
-//! read every value of its new state (`store/background/repair.rs`). A crash or another repair in
+//! read every value of its new state (`store/repair/value_files.rs`). A crash or another repair in
 //! between only adds files.
 //!
 //! The Raft log has a copy of recent values too, and is searched first. Before a received checkpoint
@@ -18,17 +18,17 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use hearth_state::codec::{self, FRAME_HEADER_BYTES};
-use hearth_state::command::key::Key;
-use hearth_state::command::op::{Op, TxnOp};
-use hearth_state::fs::{self, remove_if_exists};
-use hearth_state::state::contents::State;
-use hearth_state::state::history::{ChangeV1, OutcomeV1, PreviousV1};
-use hearth_state::state::record::{RecordV1, ValueV1};
-use hearth_state::types::raft::{Entry, Payload};
-use hearth_state::value_log::directory::file_name;
-use hearth_state::value_log::index::salvage_locations;
-use hearth_state::value_log::{ValueRef, parse_file_number};
+use hearthdb_state::codec::{self, FRAME_HEADER_BYTES};
+use hearthdb_state::command::key::Key;
+use hearthdb_state::command::op::{Op, TxnOp};
+use hearthdb_state::fs::{self, remove_if_exists};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::{ChangeV1, OutcomeV1, PreviousV1};
+use hearthdb_state::state::record::{RecordV1, ValueV1};
+use hearthdb_state::types::raft::{Entry, Payload};
+use hearthdb_state::value_log::directory::file_name;
+use hearthdb_state::value_log::index::salvage_locations;
+use hearthdb_state::value_log::{ValueRef, parse_file_number};
 use parking_lot::Mutex;
 
 use crate::disk::data_dir::SPARE_DIR;

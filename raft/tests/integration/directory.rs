@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use hearth_raft::{Member, Op, OpenError, RaftStore};
+use hearthdb_raft::{Member, Op, OpenError, RaftStore};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -152,7 +152,7 @@ async fn refused_start_keeps_the_files_that_a_wrong_manifest_does_not_list() {
     })
     .await;
     close(store).await;
-    hearth_storage::checkpoint::Checkpoints::create(&empty).unwrap();
+    hearthdb_storage::checkpoint::Checkpoints::create(&empty).unwrap();
     fs::copy(empty.join("manifest"), dir.join("state/manifest")).unwrap();
     let before = checksums(&dir.join("state"));
     let error = open(&dir).await.err().unwrap().to_string();

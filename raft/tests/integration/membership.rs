@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use hearth_raft::{
+use hearthdb_raft::{
     ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, Member, MemberChange, MemberRole, Op,
     RaftStore, Risk, StoreOptions,
 };
@@ -69,7 +69,7 @@ impl NodeDir {
     async fn rejoin(&self) -> RaftStore {
         let (listener, address) = listen().await;
         let options = self.options(&address);
-        hearth_raft::rejoin(&options).await.unwrap();
+        hearthdb_raft::rejoin(&options).await.unwrap();
         RaftStore::open(options, listener, &Registry::new()).await.unwrap()
     }
 

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_raft::{
+use hearthdb_raft::{
     BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, RaftStore, StoreOptions,
     SurvivingNode, TokenPolicy, Txn, TxnOp, WriteError, once_key, rejoin, restore,
 };
@@ -402,5 +402,5 @@ async fn rejoin_reports_unreadable_superseded_marker() {
     // Reading a directory fails even for root.
     fs::create_dir(dir.path().join("superseded")).unwrap();
     let error = rejoin(&options(dir.path(), "h:1")).await.unwrap_err();
-    assert!(matches!(error, hearth_raft::RecoveryError::Open(OpenError::Storage(_))), "{error}");
+    assert!(matches!(error, hearthdb_raft::RecoveryError::Open(OpenError::Storage(_))), "{error}");
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearth_raft::{Member, MemberRole, MembershipOptions, RaftStore, StoreOptions};
+use hearthdb_raft::{Member, MemberRole, MembershipOptions, RaftStore, StoreOptions};
 use prometheus::Registry;
 use tokio::net::TcpListener;
 

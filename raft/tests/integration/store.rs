@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
 
-use hearth_raft::{
+use hearthdb_raft::{
     EventId, IndexState, KeyRange, MemberRole, Op, OpenError, RaftStore, RangeRequest, Reply,
     StoreOptions, Txn, TxnOp, WatchError, WatchOutcome, Watcher, WriteError,
 };
@@ -64,7 +64,7 @@ async fn data_limit_rejects_only_growth() {
     store.write(&put("a", 400)).await.unwrap();
     store.write(&put("b", 400)).await.unwrap();
     let full = store.write(&put("c", 400)).await.unwrap_err();
-    assert_eq!(full, WriteError::Rejected(hearth_raft::Rejection::QuotaExceeded(1000)));
+    assert_eq!(full, WriteError::Rejected(hearthdb_raft::Rejection::QuotaExceeded(1000)));
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
     let deleted = store.write(&Op::delete("b")).await.unwrap();

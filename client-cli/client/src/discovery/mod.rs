@@ -13,8 +13,8 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use hearth_api::cluster::ClusterStatus;
-use hearth_api::headers::HEARTH_CLUSTER_ID;
+use hearthdb_api::cluster::ClusterStatus;
+use hearthdb_api::headers::HEARTH_CLUSTER_ID;
 use hyper::header::{AUTHORIZATION, HeaderValue};
 use hyper::{HeaderMap, StatusCode};
 use tokio::sync::watch;

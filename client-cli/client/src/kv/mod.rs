@@ -7,12 +7,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::headers::{
+use hearthdb_api::headers::{
     HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_SESSION, HEARTH_VERSION, etag_revision,
 };
-use hearth_api::kv::CompactRequest;
-pub use hearth_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
-pub use hearth_store::backend::Condition;
+use hearthdb_api::kv::CompactRequest;
+pub use hearthdb_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
+pub use hearthdb_store::backend::Condition;
 use hyper::Method;
 use hyper::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
-use hearth_api::encoding::Base64;
-use hearth_store::backend::{
+use hearthdb_api::encoding::Base64;
+use hearthdb_store::backend::{
     self, Attempt, CONTENT_TYPE, Commit, CommitOutcome, Expiry, Operation, Page, PageRequest,
     Progress, SequencedKey,
 };

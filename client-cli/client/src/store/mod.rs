@@ -28,11 +28,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
-use hearth_store::backend::{
+use hearthdb_store::backend::{
     self, Attempt, Backend, CONTENT_TYPE, Changes, Expiry, KeyRange, Page, PageRequest, Progress,
     Projection, SequencedKey, Write, Written,
 };
-pub use hearth_store::{
+pub use hearthdb_store::{
     Add, Argument, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error, Event,
     Events, Get, Id, Index, Key, List, Name, NamePart, NamePrefix, Outcome, Put, Queue, Result,
     Selection, Store, Table, ToName, Transaction, TransactionPut, Watch,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use hearth_api::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
-use hearth_store::backend::{KeyRange, Page, PageRequest, Projection};
+use hearthdb_api::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
+use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 
 use super::to_range;
 use crate::txn::{Condition, Range, Unchanged};

@@ -5,8 +5,8 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use hearth_index::IndexDefinition;
-use hearth_store::backend::{KeyRange, Page, PageRequest, Projection};
+use hearthdb_index::IndexDefinition;
+use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 use tokio::sync::RwLock;
 
 use super::read_set::{ReadSet, is_unchanged};

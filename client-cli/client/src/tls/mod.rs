@@ -26,7 +26,7 @@ use crate::error::Error;
 use crate::tls::verifier::{ServerVerifier, Trust};
 
 /// Follows a message about a failure that an unsupported key or signature algorithm can cause.
-const FEATURE_HINT: &str = if hearth_api::crypto::HAS_EXTRA_ECDSA {
+const FEATURE_HINT: &str = if hearthdb_api::crypto::HAS_EXTRA_ECDSA {
     ""
 } else {
     " (for P-521 or ECDSA with SHA-512, build with the feature `extra-ecdsa` of hearthdb-client)"
@@ -65,7 +65,7 @@ impl Tls {
     }
 
     fn connector_with(&self, trust: Option<Trust>) -> Result<TlsConnector, Error> {
-        let provider = Arc::clone(&hearth_api::crypto::PROVIDER);
+        let provider = Arc::clone(&hearthdb_api::crypto::PROVIDER);
         let setup_error =
             |error: rustls::Error| Error::tls(format!("cannot set up TLS: {error}"), error);
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))

@@ -1,7 +1,7 @@
 //! Verifies a server as rustls does, and also, as Go and OpenSSL do, accepts one that presents a
 //! certificate from the CA file itself.
 
-use hearth_api::crypto::PROVIDER;
+use hearthdb_api::crypto::PROVIDER;
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -40,5 +40,5 @@ impl ServerCertVerifier for ServerVerifier {
         Ok(ServerCertVerified::assertion())
     }
 
-    hearth_api::signature_methods!();
+    hearthdb_api::signature_methods!();
 }

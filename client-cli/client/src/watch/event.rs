@@ -4,9 +4,9 @@ use std::borrow::Cow;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_api::encoding::Base64;
-pub use hearth_api::watch::PreviousValue;
-use hearth_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
+use hearthdb_api::encoding::Base64;
+pub use hearthdb_api::watch::PreviousValue;
+use hearthdb_api::watch::{DeleteEventData, ErrorEventData, PutEventData};
 use serde::de::DeserializeOwned;
 use sse_core::MessageEvent;
 

@@ -12,7 +12,7 @@ use std::time::Duration;
 pub use election::{ElectionUpdate, ElectionWatch};
 use event::ReadOutcome;
 pub use event::{Change, Event, PreviousValue, PutEvent};
-use hearth_api::headers::LAST_EVENT_ID;
+use hearthdb_api::headers::LAST_EVENT_ID;
 use hyper::header::ACCEPT;
 use stream::{EVENT_BYTES_MAX, EventStream, IDLE_TIMEOUT, RECONNECT_TIMEOUT};
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hearth_client::backup::{BackupVerifier, Header};
-use hearth_etcd_api::snapshot::{SnapshotReader, is_snapshot};
-use hearth_s3::listing::resolve_path;
+use hearthdb_etcd_api::snapshot::{SnapshotReader, is_snapshot};
+use hearthdb_s3::listing::resolve_path;
 
 use super::s3_object;
 use super::summary::print_header;

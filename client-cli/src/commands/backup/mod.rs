@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hearth_s3::{Location, is_url};
+use hearthdb_s3::{Location, is_url};
 
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
@@ -55,8 +55,8 @@ fn s3_object(argument: &Path) -> Result<Option<Location>, Failure> {
     Ok(Some(Location::new(&url)?))
 }
 
-impl From<hearth_s3::Error> for Failure {
-    fn from(error: hearth_s3::Error) -> Self {
+impl From<hearthdb_s3::Error> for Failure {
+    fn from(error: hearthdb_s3::Error) -> Self {
         Self::Failed(error.to_string())
     }
 }

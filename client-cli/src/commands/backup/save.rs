@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use hearth_client::backup::{BackupVerifier, Header};
 use hearth_client::client::Client;
-use hearth_s3::Location;
+use hearthdb_s3::Location;
 use indicatif::ProgressBar;
 
 use super::s3_object;

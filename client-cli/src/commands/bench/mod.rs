@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::builder::RangedU64ValueParser;
 use hearth_client::client::Client;
 use hearth_client::limits::VALUE_BYTES_MAX;
-use hearth_workload::load::request::KEYS_MAX;
+use hearthdb_workload::load::request::KEYS_MAX;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::duration;

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use hdrhistogram::Histogram;
 use hearth_client::endpoint::Endpoint;
-use hearth_workload::load::Samples;
+use hearthdb_workload::load::Samples;
 use serde::Serialize;
 
 use super::workload::{RequestSpec, Workload};

@@ -7,7 +7,7 @@ use hearth_client::error::Error;
 use hearth_client::kv::Consistency;
 use hearth_client::txn::{Op, Txn};
 use hearth_client::unstable::{Query, RequestKind, resource_path};
-use hearth_workload::load::KeyDistribution;
+use hearthdb_workload::load::KeyDistribution;
 use hyper::Method;
 use serde_json::json;
 

@@ -1,6 +1,6 @@
 //! `hearth check`: verifies a cluster's consistency guarantees under load.
 //!
-//! [`hearth_workload::check`] provides the workload and the checkers. This module adds the
+//! [`hearthdb_workload::check`] provides the workload and the checkers. This module adds the
 //! command itself, an optional local cluster with fault injection (`faults`), and the report
 //! (`verdict`).
 
@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use hearth_client::client::Client;
 use hearth_client::endpoint::Endpoint;
-use hearth_etcd_api::Status;
-use hearth_workload::check::record::History;
-use hearth_workload::check::{clients, lists};
+use hearthdb_etcd_api::Status;
+use hearthdb_workload::check::record::History;
+use hearthdb_workload::check::{clients, lists};
 use indicatif::ProgressBar;
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
@@ -186,13 +186,13 @@ impl Check {
 async fn connect_to_etcd_api(
     client: &Client,
     endpoint: &Endpoint,
-) -> Result<hearth_etcd_api::Client, Failure> {
+) -> Result<hearthdb_etcd_api::Client, Failure> {
     let options = client.options();
     let connector = endpoint.is_tls().then(|| options.tls.connector());
     let tls = connector.transpose()?.map(|tls| Arc::clone(tls.config()));
     let address = endpoint.to_string();
     let connect =
-        async { log_in(hearth_etcd_api::Client::connect(&address, tls).await?, options).await };
+        async { log_in(hearthdb_etcd_api::Client::connect(&address, tls).await?, options).await };
     let connected = tokio::time::timeout(options.request_timeout, connect).await;
     connected.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out"))).map_err(|status| {
         Failure::Failed(format!(

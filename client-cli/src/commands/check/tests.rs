@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_client::mock_server::closed_endpoint;
-use hearth_workload::check::record::History;
+use hearthdb_workload::check::record::History;
 
 use super::faults::{Fault, FaultKind};
 use super::verdict::{CheckRun, Verdict};

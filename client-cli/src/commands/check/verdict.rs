@@ -6,9 +6,9 @@ use std::fmt::Write;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use hearth_workload::check::record::History;
-use hearth_workload::check::{Key, Operation, Response, Violation, search, timeline};
-use hearth_workload::load::recorder::new_histogram;
+use hearthdb_workload::check::record::History;
+use hearthdb_workload::check::{Key, Operation, Response, Violation, search, timeline};
+use hearthdb_workload::load::recorder::new_histogram;
 use serde_json::json;
 
 use super::faults::{Fault, FaultKind};

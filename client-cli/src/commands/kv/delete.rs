@@ -6,7 +6,7 @@ use hearth_client::error::Code;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
-use hearth_store::queue::layout;
+use hearthdb_store::queue::layout;
 use serde::Serialize;
 
 use super::format::format_key_count;

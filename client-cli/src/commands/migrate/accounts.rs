@@ -12,12 +12,12 @@ use std::io::{self, Write};
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     Accounts, EmptyRequest, NameRequest, Permission, PermissionsResponse, RoleRequest,
     RolesResponse,
 };
-use hearth_etcd_api::snapshot::SnapshotReader;
-use hearth_etcd_api::{Client, Code, Status, path};
+use hearthdb_etcd_api::snapshot::SnapshotReader;
+use hearthdb_etcd_api::{Client, Code, Status, path};
 
 use super::connection::{Audience, Connection, RequestError};
 use super::progress::Progress;

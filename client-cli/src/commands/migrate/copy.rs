@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use hearth_client::limits::{KEY_BYTES_MAX, RESERVED_PREFIX};
-use hearth_etcd_api::proto::{ImportRequest, KeyValue, MigrationLimits, RangeRequest};
-use hearth_etcd_api::{Client, Code, IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, Status};
+use hearthdb_etcd_api::proto::{ImportRequest, KeyValue, MigrationLimits, RangeRequest};
+use hearthdb_etcd_api::{Client, Code, IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, Status};
 
 use super::accounts::Policy;
 use super::connection::{Connection, RequestError, ZERO_KEY};

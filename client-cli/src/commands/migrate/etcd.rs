@@ -12,7 +12,7 @@ use hearth_client::error::Error;
 use hearth_client::options::{Options, User};
 use hearth_client::tls::{Identity, Tls};
 use hearth_client::unstable::RequestKind;
-use hearth_etcd_api::proto::Accounts;
+use hearthdb_etcd_api::proto::Accounts;
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -142,7 +142,7 @@ impl Etcd {
             ));
         }
         let read_limits =
-            async |it: &hearth_etcd_api::Client| it.check_import(Accounts::default()).await;
+            async |it: &hearthdb_etcd_api::Client| it.check_import(Accounts::default()).await;
         let limits = target.call("migrate to", read_limits).await?;
         let leases = Leases::load(&source, &target).await?;
         leases.check(limits.leases_max).await?;

@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use futures_util::{FutureExt, StreamExt, stream};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     EventType, WatchCommand, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd_api::{Client, Status, Streaming};
+use hearthdb_etcd_api::{Client, Status, Streaming};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep};
 
@@ -275,7 +275,7 @@ impl Watch {
 
 #[cfg(test)]
 mod tests {
-    use hearth_etcd_api::proto::{Event, KeyValue, ResponseHeader, WatchResponse};
+    use hearthdb_etcd_api::proto::{Event, KeyValue, ResponseHeader, WatchResponse};
 
     use super::Position;
 

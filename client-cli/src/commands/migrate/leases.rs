@@ -9,12 +9,12 @@ use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use hearth_etcd_api::path;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::path;
+use hearthdb_etcd_api::proto::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
-use hearth_etcd_api::{Client, Status};
+use hearthdb_etcd_api::{Client, Status};
 
 use super::connection::Connection;
 use crate::support::failure::Failure;

@@ -4,8 +4,8 @@ use std::cell::Cell;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{KeyValue, RangeRequest, RangeResponse};
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{KeyValue, RangeRequest, RangeResponse};
 
 use super::connection::{Connection, ZERO_KEY, compacted};
 use crate::support::failure::Failure;

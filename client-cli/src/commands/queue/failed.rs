@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt};
 use hearth_client::client::Client;
-use hearth_store::Id;
-use hearth_store::queue::layout::JobRow;
+use hearthdb_store::Id;
+use hearthdb_store::queue::layout::JobRow;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -62,7 +62,7 @@ impl Failed {
 }
 
 impl JobOutput {
-    fn new(id: Id, row: hearth_store::Result<JobRow>) -> Result<Self, Failure> {
+    fn new(id: Id, row: hearthdb_store::Result<JobRow>) -> Result<Self, Failure> {
         let id = id.to_string();
         let JobRow { attempts, failed_at_ms, error, payload, .. } = match row {
             Ok(row) => row,

@@ -1,7 +1,7 @@
 //! `hearth queue`: shows an application's queues, and retries or deletes their failed jobs.
 
 use hearth_client::client::Client;
-use hearth_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
+use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
 
 use crate::support::failure::Failure;
 use crate::support::output::Output;

@@ -2,8 +2,8 @@
 
 use futures_util::{StreamExt, stream};
 use hearth_client::client::Client;
-use hearth_store::queue::layout::QueueKeys;
-use hearth_store::{Id, Store, Table};
+use hearthdb_store::queue::layout::QueueKeys;
+use hearthdb_store::{Id, Store, Table};
 use serde_json::json;
 
 use crate::support::confirm::confirm;
@@ -45,7 +45,7 @@ pub(super) enum Action {
 
 impl Action {
     /// Returns whether there was such a failed job.
-    async fn apply(self, store: &Store, queue: &str, id: Id) -> hearth_store::Result<bool> {
+    async fn apply(self, store: &Store, queue: &str, id: Id) -> hearthdb_store::Result<bool> {
         match self {
             Self::Retry => store.retry_failed_job(queue, id).await,
             Self::Delete => store.delete_failed_job(queue, id).await,

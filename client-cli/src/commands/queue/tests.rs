@@ -2,7 +2,7 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hearth_client::mock_server::{Reply, cluster_reply, json, rejection, response};
-use hearth_store::Id;
+use hearthdb_store::Id;
 use serde_json::json;
 
 use crate::commands::tests::{Transcript, run};

@@ -42,7 +42,7 @@ pub struct Options {
     pub clients: u32,
     /// Connections to the etcd API of the same cluster. If there are any, half of the register
     /// requests use them. Client `i` uses connection `i % etcd_clients.len()`.
-    pub etcd_clients: Vec<hearth_etcd_api::Client>,
+    pub etcd_clients: Vec<hearthdb_etcd_api::Client>,
     /// Duration of the workload.
     pub duration: Duration,
     /// The consistency level of reads. Anything weaker than linearizable is expected to fail the
@@ -111,7 +111,7 @@ pub async fn run(
 struct Worker {
     client: Client,
     endpoint: Endpoint,
-    etcd_client: Option<hearth_etcd_api::Client>,
+    etcd_client: Option<hearthdb_etcd_api::Client>,
     number: u32,
     options: Options,
     shared: Arc<SharedCounters>,
@@ -271,7 +271,7 @@ impl Worker {
 
     async fn execute_on_etcd(
         &self,
-        client: &hearth_etcd_api::Client,
+        client: &hearthdb_etcd_api::Client,
         request: Request,
     ) -> Response {
         let (prefix, consistency) = (&self.options.prefix, self.options.consistency);

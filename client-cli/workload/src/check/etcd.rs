@@ -1,8 +1,8 @@
 //! Sends register requests through the etcd API.
 
 use hearth_client::kv::Consistency;
-use hearth_etcd_api::Client;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Client;
+use hearthdb_etcd_api::proto::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, Operand, PutRequest, RangeRequest,
     RequestOp, ResponseHeader, TxnRequest, TxnRequestOp, TxnResponseOp,
 };

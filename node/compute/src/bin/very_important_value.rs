@@ -5,5 +5,5 @@
 //! most three times.
 
 fn main() -> std::process::ExitCode {
-    hearth_compute::very_important_value::run(std::env::args_os().skip(1)).into()
+    hearthdb_compute::very_important_value::run(std::env::args_os().skip(1)).into()
 }

@@ -213,7 +213,7 @@ fn to_cpu_error(error: JobError) -> CpuError {
 
 /// Refills the pool in small batches while the workers are idle, until the pool is closed.
 fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
-    if let Err(error) = hearth_sys::lower_thread_priority(PRODUCER_NICENESS) {
+    if let Err(error) = hearthdb_sys::lower_thread_priority(PRODUCER_NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of the producer");
     }
     loop {

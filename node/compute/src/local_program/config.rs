@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::pool::PoolConfig;
 
 /// Number of file descriptors that a running program needs: its output pipe and its exit notifier.
-pub const DESCRIPTORS_PER_RUN: usize = 1 + hearth_sys::EXIT_NOTIFIER_FDS;
+pub const DESCRIPTORS_PER_RUN: usize = 1 + hearthdb_sys::EXIT_NOTIFIER_FDS;
 
 /// The program and its limits. Nothing here comes from a request.
 #[derive(Debug, Clone)]

@@ -69,7 +69,7 @@ impl LocalProgram {
         metrics: &ComputeMetrics,
     ) -> anyhow::Result<Self> {
         // Descriptors inherited from a supervisor may lack close-on-exec.
-        if let Err(error) = hearth_sys::mark_close_on_exec() {
+        if let Err(error) = hearthdb_sys::mark_close_on_exec() {
             warn!(
                 %error,
                 "cannot set close-on-exec on inherited file descriptors; local programs may \

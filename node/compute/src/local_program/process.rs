@@ -94,7 +94,7 @@ impl SpawnedProcess {
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer);
-        hearth_sys::limit_before_spawn(&mut command, &limits(config));
+        hearthdb_sys::limit_before_spawn(&mut command, &limits(config));
         let child = command.spawn()?;
         // Dropping the command closes this process's copies of the write end.
         Ok((
@@ -105,8 +105,8 @@ impl SpawnedProcess {
 
     /// Sets the program's resource limits and opens its exit notifier.
     fn prepare(mut self, config: &LocalProgramConfig) -> io::Result<Self> {
-        hearth_sys::limit_after_spawn(self.group.id, &limits(config))?;
-        self.group.exit_fd = Some(Arc::new(hearth_sys::exit_notifier(self.group.id)?));
+        hearthdb_sys::limit_after_spawn(self.group.id, &limits(config))?;
+        self.group.exit_fd = Some(Arc::new(hearthdb_sys::exit_notifier(self.group.id)?));
         Ok(self)
     }
 

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearth_sys::is_running;
+use hearthdb_sys::is_running;
 use rustix::process::{Pid, test_kill_process};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -69,7 +69,7 @@ impl Fixture {
 
     /// Returns the value of a metric, named as in the Prometheus text format.
     fn metric(&self, name: &str) -> u64 {
-        let text = hearth_monitoring::registry::encode(&self.registry).unwrap();
+        let text = hearthdb_monitoring::registry::encode(&self.registry).unwrap();
         let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("{name} in {text}")).parse().unwrap()
     }

@@ -11,18 +11,18 @@ mod request;
 use std::sync::Arc;
 
 use futures_util::stream::BoxStream;
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
     ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::Problem;
-use hearth_raft::{
+use hearthdb_raft::{
     Action, ENTRY_OVERHEAD_BYTES, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, RaftStore, Rejection,
     Reply, SessionError, Txn, TxnError, TxnReply, TxnResult,
 };
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::Problem;
 
 use crate::call::Call;
 use crate::convert::entry;
@@ -130,7 +130,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
         Ok(response) => Ok(TxnResponse { header: call.header(revision), ..response }),
         // The original status would tell the client that it may repeat the transaction.
         Err(error) if has_changed => {
-            let cause = hearth_etcd_api::Status::from(error);
+            let cause = hearthdb_etcd_api::Status::from(error);
             let message = format!(
                 "the transaction was applied at revision {revision}, but a read failed: {}",
                 cause.message()

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{
     KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget,
 };
-use hearth_node::request::admission::Work;
-use hearth_node::request::caller::ResultSize;
-use hearth_node::request::pacer::Cost;
-use hearth_node::runtime::yield_to_consensus;
-use hearth_raft::{Key, PinnedRecord, RaftStore, RangeQuery, View};
+use hearthdb_raft::{Key, PinnedRecord, RaftStore, RangeQuery, View};
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::caller::ResultSize;
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::runtime::yield_to_consensus;
 use prost::{Message, length_delimiter_len};
 
 use crate::call::Call;

@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{
     self, Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
     SortTarget, TxnRequest, TxnRequestOp,
 };
-use hearth_raft::{
+use hearthdb_raft::{
     Attachment, Comparison, Condition, Key, KeyRange, Operand, Operator, Predicate, RangeQuery,
     SortKey, Txn, TxnOp, is_valid_session_id,
 };
@@ -266,8 +266,8 @@ impl<'a> Writes<'a> {
 
 #[cfg(test)]
 mod tests {
-    use hearth_etcd_api::Status;
-    use hearth_etcd_api::proto::DeleteRangeRequest;
+    use hearthdb_etcd_api::Status;
+    use hearthdb_etcd_api::proto::DeleteRangeRequest;
 
     use super::*;
 

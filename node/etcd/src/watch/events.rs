@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::task::{Poll, Wake};
 
-use hearth_etcd_api::proto::{self, EventType, FilterType, WatchCreateRequest};
-use hearth_raft::{Change, Event, EventId, PinnedRecord, WatchOutcome, Watcher};
+use hearthdb_etcd_api::proto::{self, EventType, FilterType, WatchCreateRequest};
+use hearthdb_raft::{Change, Event, EventId, PinnedRecord, WatchOutcome, Watcher};
 
 use crate::call::Call;
 use crate::convert::key_value;

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use hearth_compute::very_important_value;
+use hearthdb_compute::very_important_value;
 
 fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1);

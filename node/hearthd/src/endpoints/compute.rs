@@ -1,5 +1,5 @@
 //! `/cpu` and `/local_program`. They do not use the store, so they work without a leader and on
-//! compute-only nodes. The work itself is in [`hearth_compute`].
+//! compute-only nodes. The work itself is in [`hearthdb_compute`].
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use axum::Json;
 use axum::http::{HeaderName, HeaderValue, Method, Uri};
 use axum::response::{IntoResponse, Response};
 use hearth::{BoxError, Context};
-use hearth_compute::cpu::{Cpu, CpuError, CpuPriority};
-use hearth_compute::local_program::LocalProgram;
-use hearth_compute::local_program::error::LocalProgramError;
-use hearth_compute::pool::{ComputeMetrics, ComputeResult};
-use hearth_http::endpoint::{Endpoint, erase};
-use hearth_http::extract::RequestHead;
-use hearth_http::permissions::Permission;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::request::rejections::Limit;
-use hearth_raft::Action;
+use hearthdb_compute::cpu::{Cpu, CpuError, CpuPriority};
+use hearthdb_compute::local_program::LocalProgram;
+use hearthdb_compute::local_program::error::LocalProgramError;
+use hearthdb_compute::pool::{ComputeMetrics, ComputeResult};
+use hearthdb_http::endpoint::{Endpoint, erase};
+use hearthdb_http::extract::RequestHead;
+use hearthdb_http::permissions::Permission;
+use hearthdb_raft::Action;
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::rejections::Limit;
 use serde::Serialize;
 
 use crate::settings::ComputeSettings;

@@ -12,12 +12,12 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::events::{Event, EventStream};
-use hearth_testing::http::{Client, Reply, raw};
-use hearth_testing::membership::wait_for_members;
-use hearth_testing::workload::{Workload, put_until_acknowledged};
-use hearth_testing::{Cluster, Node, Options, cli, data_files, wait};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::events::{Event, EventStream};
+use hearthdb_testkit::http::{Client, Reply, raw};
+use hearthdb_testkit::membership::wait_for_members;
+use hearthdb_testkit::workload::{Workload, put_until_acknowledged};
+use hearthdb_testkit::{Cluster, Node, Options, cli, data_files, wait};
 use serde_json::Value;
 
 /// Maximum wait for a response or a condition.
@@ -374,12 +374,12 @@ pub async fn stop_all(cluster: &mut Cluster) {
 }
 
 /// Starts `nodes` nodes that serve the etcd API, and connects a client to each.
-pub async fn start_etcd(nodes: usize) -> (Cluster, Vec<hearth_etcd_api::Client>) {
+pub async fn start_etcd(nodes: usize) -> (Cluster, Vec<hearthdb_etcd_api::Client>) {
     start_etcd_with(Options::new(nodes).flags(STABLE_LEADER_FLAGS)).await
 }
 
 /// Like [`start_etcd`], with other options. The clients send no token.
-pub async fn start_etcd_with(options: Options) -> (Cluster, Vec<hearth_etcd_api::Client>) {
+pub async fn start_etcd_with(options: Options) -> (Cluster, Vec<hearthdb_etcd_api::Client>) {
     let options = Options { etcd_api: true, ..options };
     let cluster = start_cluster(options).await;
     let mut clients = Vec::new();

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use hearth_testing::address::free_address;
-use hearth_testing::http::raw;
+use hearthdb_testkit::address::free_address;
+use hearthdb_testkit::http::raw;
 use regex::Regex;
 
 use crate::fixture::wait_until;

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Instant;
 
-use hearth_testing::http::{metric_sum, raw};
+use hearthdb_testkit::http::{metric_sum, raw};
 
 use crate::test_node::{TIMEOUT, TestNode};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream};
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 use http::{Request, Response};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;

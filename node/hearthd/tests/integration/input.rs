@@ -1,6 +1,6 @@
 //! Input is honoured or rejected, never ignored.
 
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 use serde_json::{Value, json};
 
 use crate::test_node::{TOKENS_FLAG, TestNode, bearer, token};
@@ -105,7 +105,7 @@ fn every_write_honours_its_fence() {
     }
 }
 
-/// Also checks an assumption about hyper; see `node/server/src/server/stream/disconnect.rs`.
+/// Also checks an assumption about hyper; see `node/server/src/connections/stream/disconnect.rs`.
 #[test]
 fn closing_the_connection_cancels_a_wait() {
     let node = TestNode::start_ready(&[]);

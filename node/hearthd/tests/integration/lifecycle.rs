@@ -6,8 +6,8 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use hearth_testing::data_files::walk;
-use hearth_testing::process;
+use hearthdb_testkit::data_files::walk;
+use hearthdb_testkit::process;
 use rustix::fs::{FlockOperation, Mode, flock};
 use rustix::process::{Signal, umask};
 

@@ -3,14 +3,14 @@
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 
 use crate::test_node::{
     TIMEOUT, TOKENS_FLAG, TestNode, assert_response, assert_status, bearer, token,
 };
 
 /// Flag that logs one line per request.
-const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearth_node::http=debug";
+const LOG_ALL_REQUESTS_FLAG: &str = "--log-level=info,hearthdb_server::http=debug";
 
 /// Opens a streaming log request on a dedicated connection and reads up to `text`.
 fn follow_logs(node: &TestNode, query: &str, text: &str) -> (TcpStream, String) {

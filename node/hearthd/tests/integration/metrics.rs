@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 use std::io::Write;
 use std::net::SocketAddr;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::golden;
-use hearth_testing::http::{metric_sum, raw};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::golden;
+use hearthdb_testkit::http::{metric_sum, raw};
 use regex::Regex;
 
 use crate::test_node::{TestNode, assert_status, bearer, strip_node_label, token, token_entry};

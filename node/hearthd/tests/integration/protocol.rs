@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::net::Shutdown;
 
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 
 use crate::test_node::TestNode;
 

@@ -92,7 +92,7 @@ fn configuration_reference_is_current() {
             page += &format!("| `{key}`<br>`--{flag}`<br>`{variable}` | {default} | {help} |\n");
         }
     }
-    hearth_testing::golden::compare("docs/reference/configuration.md", &page).unwrap();
+    hearthdb_testkit::golden::compare("docs/reference/configuration.md", &page).unwrap();
 }
 
 /// `.ci/checks/etcd access` takes its routes from this page, and fails for one that it cannot
@@ -105,7 +105,7 @@ fn reference_lists_the_action_of_every_route() {
            | Route or RPC | JSON gateway | Action |\n|---|---|---|\n"
         .to_owned();
     page += "| `GET /cpu` | | Compute |\n| `GET /local_program` | | RunProgram |\n";
-    for it in hearthd::endpoints::age::endpoints().into_iter().chain(hearth_http::routes::all()) {
+    for it in hearthd::endpoints::age::endpoints().into_iter().chain(hearthdb_http::routes::all()) {
         page += &format!(
             "| `{} {}` | | {:?} |\n",
             it.method,
@@ -113,9 +113,9 @@ fn reference_lists_the_action_of_every_route() {
             it.permission.action()
         );
     }
-    for (path, gateway, action) in hearth_etcd::methods::actions() {
+    for (path, gateway, action) in hearthdb_etcd::methods::actions() {
         let gateway = gateway.map(|path| format!("`/v3/{path}` ")).unwrap_or_default();
         page += &format!("| `{path}` | {gateway}| {action:?} |\n");
     }
-    hearth_testing::golden::compare("docs/reference/actions.md", &page).unwrap();
+    hearthdb_testkit::golden::compare("docs/reference/actions.md", &page).unwrap();
 }

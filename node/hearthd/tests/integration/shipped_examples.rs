@@ -12,10 +12,10 @@ use regex::Regex;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const COMPOSE: &str = "compose.yaml";
 const SHIPPED: [&str; 6] = ["README.md", "Dockerfile", "cluster", "docs", "examples", "monitoring"];
-const EXEMPT: [&str; 3] = ["cluster/acceptance", "cluster/local", "cluster/testing"];
+const EXEMPT: [&str; 2] = ["cluster/local", ".venv"];
 
 fn files(path: PathBuf) -> Vec<PathBuf> {
-    if EXEMPT.iter().any(|it| path.ends_with(it)) || path.ends_with(".venv") {
+    if EXEMPT.iter().any(|it| path.ends_with(it)) {
         Vec::new()
     } else if path.is_dir() {
         fs::read_dir(path).unwrap().flat_map(|entry| files(entry.unwrap().path())).collect()

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::{Duration, Instant};
 
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 
 use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};
 

@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Write};
 use std::net::Shutdown;
 use std::path::Path;
 
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 
 use crate::test_node::{TestNode, assert_status};
 

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use hearth_testing::http::raw;
-use hearth_testing::process::Process;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::http::raw;
+use hearthdb_testkit::process::Process;
+use hearthdb_testkit::{Cluster, Options, wait};
 use rustix::process::{Resource, Rlimit, Signal, setrlimit};
 use tempfile::TempPath;
 

@@ -57,8 +57,8 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::sync::{LazyLock, Mutex};
 
-use hearth_testing::http::raw;
-use hearth_testing::sys;
+use hearthdb_testkit::http::raw;
+use hearthdb_testkit::sys;
 use regex::{Captures, Regex};
 use rustix::process::Signal;
 use serde_json::Value;

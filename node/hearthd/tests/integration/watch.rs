@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_testing::http::raw;
+use hearthdb_testkit::http::raw;
 use serde_json::{Value, json};
 
 use crate::test_node::{TIMEOUT, TestNode, assert_response, assert_status};

@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
-use hearth_testing::http::Client;
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, address, binary};
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, address, binary};
 
 use crate::fixture::{
     assert_contains, hearth, put_eventually, read_log, stop_and_verify, wait_for_text,

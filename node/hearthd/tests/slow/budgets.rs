@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::Client;
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::http::Client;
 use serde_json::json;
 use tokio::time::sleep;
 

@@ -3,8 +3,8 @@
 use std::process::Command;
 
 use futures_util::future::join_all;
-use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::{Cluster, Options};
 use serde_json::json;
 
 use crate::fixture::{put_eventually, start_cluster, wait_until};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use hearth_testing::data_files::incoming_directory;
-use hearth_testing::http::Client;
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::data_files::incoming_directory;
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, wait};
 use tokio::sync::Mutex;
 
 use crate::fixture::{

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use hearth_client::endpoint::Endpoint;
-use hearth_testing::{Options, cli, seed};
+use hearthdb_testkit::{Options, cli, seed};
 use serde_json::Value;
 
 use crate::fixture::{Printed, retry, start_cluster};

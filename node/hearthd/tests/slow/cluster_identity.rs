@@ -1,8 +1,8 @@
 //! Nodes tell their own cluster, and its history, from any other.
 
-use hearth_testing::data_files::copy_directory;
-use hearth_testing::membership::{remove_member, status_from_leader};
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::data_files::copy_directory;
+use hearthdb_testkit::membership::{remove_member, status_from_leader};
+use hearthdb_testkit::{Cluster, Options};
 
 use crate::fixture::{
     assert_contains, hearth, hearth_on_data_dir, join_nodes, lose_disk, put_eventually, read_log,

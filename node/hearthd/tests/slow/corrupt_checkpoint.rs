@@ -4,9 +4,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::data_files::list_files;
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::cluster::READY_TIMEOUT;
+use hearthdb_testkit::data_files::list_files;
+use hearthdb_testkit::{Cluster, Options};
 
 use crate::fixture::{put_eventually, read_log, start_cluster, wait_for_count, wait_for_failure};
 

@@ -3,9 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::process::run_to_exit;
-use hearth_testing::{Cluster, Options, cli, credentials};
+use hearthdb_testkit::cluster::READY_TIMEOUT;
+use hearthdb_testkit::process::run_to_exit;
+use hearthdb_testkit::{Cluster, Options, cli, credentials};
 
 use crate::fixture::{Printed, assert_contains, wait_for, wait_for_text};
 

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
 use hearth_client::options::Options as ClientOptions;
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::{Cluster, Options};
 use serde_json::Value;
 
 use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
@@ -12,7 +12,7 @@ use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
 /// Starts a cluster that logs every request.
 async fn start() -> Cluster {
     // Suppress slow request warnings, which a busy machine could trigger.
-    let flags = ["--log-level=info,hearth_node::http=debug", "--log-slow-request=1h"];
+    let flags = ["--log-level=info,hearthdb_server::http=debug", "--log-slow-request=1h"];
 
     start_cluster(Options::default().flags(flags)).await
 }

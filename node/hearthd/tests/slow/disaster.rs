@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 
-use hearth_testing::data_files::walk;
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::data_files::walk;
+use hearthdb_testkit::{Cluster, Options};
 use serde_json::json;
 
 use crate::fixture::{

@@ -7,8 +7,8 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::watch::{WatchOptions, WatchUpdate};
-use hearth_testing::Options;
-use hearth_testing::membership::{remove_member, wait_for_members};
+use hearthdb_testkit::Options;
+use hearthdb_testkit::membership::{remove_member, wait_for_members};
 
 use crate::fixture::{WAIT_TIMEOUT, join_nodes, put_eventually, start_cluster, wait_until};
 

@@ -2,8 +2,8 @@
 
 use clap::ValueEnum;
 use futures_util::StreamExt;
-use hearth_testing::fault_sweep::{Outcome, Stage, Sweep};
-use hearth_testing::seed;
+use hearthdb_testkit::fault_sweep::{Outcome, Stage, Sweep};
+use hearthdb_testkit::seed;
 use rand::seq::IteratorRandom;
 
 /// In the first two, 0.2.0 lost data. In the second, sled opened the base itself. The third leaves

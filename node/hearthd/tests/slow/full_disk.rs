@@ -5,11 +5,11 @@ use std::io::{self, Read};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::data_files::value_files;
-use hearth_testing::http::{Client, Outcome};
-use hearth_testing::workload::put_until_acknowledged;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::data_files::value_files;
+use hearthdb_testkit::http::{Client, Outcome};
+use hearthdb_testkit::workload::put_until_acknowledged;
+use hearthdb_testkit::{Cluster, Options, wait};
 use serde_json::{Value, json};
 
 use crate::capacity::wait_rejected;

@@ -1,11 +1,11 @@
 //! State hash checks across members, both when all are healthy and when one has corrupt memory.
 
 use anyhow::{Context, Result, ensure};
-use hearth_testing::cluster::READY_TIMEOUT;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::metric_sum;
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::cluster::READY_TIMEOUT;
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::http::metric_sum;
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, wait};
 use serde_json::Value;
 
 use crate::fixture::{

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use hearth_testing::Options;
-use hearth_testing::overwrites::Overwrites;
+use hearthdb_testkit::Options;
+use hearthdb_testkit::overwrites::Overwrites;
 
 use crate::fixture::{assert_error, start_cluster, start_single_node, wait_until};
 

@@ -11,8 +11,8 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_testing::http::{Client, Outcome, Reply, Write, encode};
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::http::{Client, Outcome, Reply, Write, encode};
+use hearthdb_testkit::{Cluster, Options};
 use hyper::header::HeaderValue;
 use serde_json::{Value, json};
 

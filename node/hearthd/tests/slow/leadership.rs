@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use hearth_testing::Options;
-use hearth_testing::cluster::options::NetworkMode;
-use hearth_testing::http::{Outcome, Write};
-use hearth_testing::workload::put_until_acknowledged;
+use hearthdb_testkit::Options;
+use hearthdb_testkit::cluster::options::NetworkMode;
+use hearthdb_testkit::http::{Outcome, Write};
+use hearthdb_testkit::workload::put_until_acknowledged;
 
 use crate::fixture::{
     LONG_TIMEOUT_FLAGS, leader_and_term, other_nodes, retry, start_cluster, wait_until,

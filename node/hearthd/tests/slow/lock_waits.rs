@@ -5,7 +5,7 @@
 use std::future::pending;
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
 use tokio::time::sleep;
 
 use crate::fixture::{LONG_LOCK_WAIT, ThreeNodes, assert_error, wait_until};

@@ -4,10 +4,10 @@
 
 use std::time::Duration;
 
-use hearth_testing::data_files::copy_directory;
-use hearth_testing::membership::{remove_member, wait_removed};
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, seed};
+use hearthdb_testkit::data_files::copy_directory;
+use hearthdb_testkit::membership::{remove_member, wait_removed};
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, seed};
 use rand::RngExt;
 use rustix::process::Signal;
 

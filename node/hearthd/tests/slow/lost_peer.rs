@@ -2,8 +2,8 @@
 //! recovers.
 
 use anyhow::{Result, ensure};
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, wait};
 
 use crate::fixture::{WAIT_TIMEOUT, other_nodes, retry, start_cluster};
 

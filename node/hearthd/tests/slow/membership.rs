@@ -11,14 +11,14 @@ use hearth_client::membership::MembershipChange::{
     Add, Demote, Promote, Remove, TransferLeadership, Upgrade,
 };
 use hearth_client::membership::{MembershipChange, NewMember, NewRole};
-use hearth_testing::cluster::options::local_program_lock_flag;
-use hearth_testing::http::{Outcome, Write};
-use hearth_testing::membership::{
+use hearthdb_testkit::cluster::options::local_program_lock_flag;
+use hearthdb_testkit::http::{Outcome, Write};
+use hearthdb_testkit::membership::{
     change_membership, remove_member, status_from_leader, wait_for_members, wait_removed,
 };
-use hearth_testing::process::run_to_exit;
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, seed, wait};
+use hearthdb_testkit::process::run_to_exit;
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use serde_json::json;
 

@@ -1,7 +1,7 @@
 //! The memory quota counts what the data really takes, and a full store stays usable.
 
 use futures_util::future::join_all;
-use hearth_testing::http::Client;
+use hearthdb_testkit::http::Client;
 use serde_json::{Value, json};
 
 use crate::fixture::{ThreeNodes, assert_error, start_single_node, wait_until};

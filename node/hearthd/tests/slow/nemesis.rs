@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_testing::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
-use hearth_testing::nemesis::{CONTENDERS, FaultKind, FaultSet, Nemesis};
-use hearth_testing::{Options, seed};
+use hearthdb_testkit::misbehaving::{HEARTBEAT_FLAG, LONG_PARTITION, MisbehavingClients};
+use hearthdb_testkit::nemesis::{CONTENDERS, FaultKind, FaultSet, Nemesis};
+use hearthdb_testkit::{Options, seed};
 use tokio::time::sleep;
 
 use crate::fixture::start_authenticated;

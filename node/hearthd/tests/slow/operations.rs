@@ -1,7 +1,7 @@
 //! Runs every `sh` block of the operations guides and runbooks against real nodes with TLS and
 //! tokens. Each section starts from the cluster that "Create a cluster" builds, and must leave its
 //! data intact. Sections that need the details of an incident, such as `${prefix:?}`, are left to
-//! `cluster/acceptance/drill.py`.
+//! `tests/acceptance/drill.py`.
 //!
 //! `# on host4` and `# on every node` select the machines for their block. The simulation
 //! differs from real machines as follows:
@@ -20,10 +20,10 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use hearth_testing::address::process_loopback;
-use hearth_testing::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
-use hearth_testing::process::{self, Process, log_tail, run_to_exit};
-use hearth_testing::{binary, wait};
+use hearthdb_testkit::address::process_loopback;
+use hearthdb_testkit::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
+use hearthdb_testkit::process::{self, Process, log_tail, run_to_exit};
+use hearthdb_testkit::{binary, wait};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::net::UnixDatagram;

@@ -2,14 +2,14 @@
 //! receive a reason.
 
 use anyhow::{Result, ensure};
-use hearth_testing::address::free_address;
-use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::data_files::copy_directory;
-use hearth_testing::peer::{
+use hearthdb_testkit::address::free_address;
+use hearthdb_testkit::cluster::node::node_arguments;
+use hearthdb_testkit::data_files::copy_directory;
+use hearthdb_testkit::peer::{
     CHANNELS, Channel, Handshake, PeerConnection, VERSION, cluster_id, encode_write_request,
 };
-use hearth_testing::process::{Process, run_to_exit};
-use hearth_testing::{Cluster, Options, binary, peer_fuzz, seed, wait};
+use hearthdb_testkit::process::{Process, run_to_exit};
+use hearthdb_testkit::{Cluster, Options, binary, peer_fuzz, seed, wait};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 

@@ -9,13 +9,13 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use anyhow::Result;
-use hearth_testing::fault_injection::{
+use hearthdb_testkit::fault_injection::{
     FREQUENT_CHECKPOINT_FLAGS, Fault, FaultTarget, Injection, Phase, Trial,
 };
-use hearth_testing::http::Outcome;
-use hearth_testing::power_loss::Disk;
-use hearth_testing::power_loss::rules::{DirectorySemantics, Loss};
-use hearth_testing::{Options, seed};
+use hearthdb_testkit::http::Outcome;
+use hearthdb_testkit::power_loss::Disk;
+use hearthdb_testkit::power_loss::rules::{DirectorySemantics, Loss};
+use hearthdb_testkit::{Options, seed};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use tempfile::TempDir;

@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use hearth_testing::workload::{Workload, WriteHistory, WriteMix};
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::workload::{Workload, WriteHistory, WriteMix};
+use hearthdb_testkit::{Cluster, Options};
 
 use crate::fixture::{
     assert_contains, corrupt_log, fatal_error, hearth_on_data_dir, leader_and_followers,

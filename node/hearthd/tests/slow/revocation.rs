@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::raw;
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::http::raw;
 use serde_json::json;
 
 use crate::fixture::{

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_testing::address::process_loopback;
-use hearth_testing::http::Outcome;
-use hearth_testing::membership::status_from_leader;
-use hearth_testing::peer::{
+use hearthdb_testkit::address::process_loopback;
+use hearthdb_testkit::http::Outcome;
+use hearthdb_testkit::membership::status_from_leader;
+use hearthdb_testkit::peer::{
     CHANNELS, Channel, Handshake, PeerConnection, cluster_id, encode_node_info, golden_records,
 };
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, credentials};
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, credentials};
 use rustix::process::Signal;
 use rustls::pki_types::ServerName;
 use tempfile::TempDir;

@@ -6,10 +6,10 @@ use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use hearth_testing::data_files::{incoming_directory, list_files, value_files};
-use hearth_testing::http::{Client, Outcome};
-use hearth_testing::workload::Workload;
-use hearth_testing::{Options, seed};
+use hearthdb_testkit::data_files::{incoming_directory, list_files, value_files};
+use hearthdb_testkit::http::{Client, Outcome};
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Options, seed};
 use rand::RngExt;
 
 use crate::fixture::{leader_and_followers, put_concurrently, start_cluster, wait_for, wait_until};

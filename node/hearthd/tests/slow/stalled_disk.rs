@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use hearth_testing::http::Outcome;
-use hearth_testing::volume::FreezeGuard;
-use hearth_testing::workload::Workload;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::http::Outcome;
+use hearthdb_testkit::volume::FreezeGuard;
+use hearthdb_testkit::workload::Workload;
+use hearthdb_testkit::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::catch_up::last_contact;

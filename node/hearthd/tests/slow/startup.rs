@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
-use hearth_testing::address::{free_address, process_loopback};
-use hearth_testing::cluster::node::node_arguments;
-use hearth_testing::data_files::walk;
-use hearth_testing::process::run_to_exit;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::address::{free_address, process_loopback};
+use hearthdb_testkit::cluster::node::node_arguments;
+use hearthdb_testkit::data_files::walk;
+use hearthdb_testkit::process::run_to_exit;
+use hearthdb_testkit::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{

@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use hearth_client::client::Client;
 use hearth_client::options::{Options, Token};
 use hearth_client::watch::{WatchOptions, WatchUpdate};
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::{Cluster, membership};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::{Cluster, membership};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 

@@ -14,7 +14,7 @@ use hearth_client::batch::Operation;
 use hearth_client::client::Client;
 use hearth_client::locks::LockRequest;
 use hearth_client::sessions::NewSession;
-use hearth_testing::{Cluster, Options, address, binary, process};
+use hearthdb_testkit::{Cluster, Options, address, binary, process};
 use rustix::process::{
     Pid, Signal, ioctl_tiocsctty, kill_process, kill_process_group, setsid, test_kill_process,
 };

@@ -1,10 +1,10 @@
 //! Tracing: a collector receives the spans of a request from every node that handled it.
 
 use anyhow::{Result, ensure};
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::collector::{Collector, Span};
-use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options, wait};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::collector::{Collector, Span};
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::{Cluster, Options, wait};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 
 use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};

@@ -4,8 +4,8 @@ use std::cell::{Cell, RefCell};
 use std::time::{Duration, Instant};
 
 use futures_util::future::{join, join_all};
-use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Options, address, binary, seed};
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::{Cluster, Options, address, binary, seed};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use tokio::time::{sleep, timeout};

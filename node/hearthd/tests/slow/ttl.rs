@@ -4,8 +4,8 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use hearth_testing::http::Client;
-use hearth_testing::{Options, binary, wall_clock};
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::{Options, binary, wall_clock};
 
 use crate::fixture::{
     Printed, assert_contains, other_nodes, retry, start_cluster, wait_for, wait_until,

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::data_files::value_files;
-use hearth_testing::workload::VALUE_BYTES_MAX;
-use hearth_testing::{Cluster, Node, Options};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::data_files::value_files;
+use hearthdb_testkit::workload::VALUE_BYTES_MAX;
+use hearthdb_testkit::{Cluster, Node, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{

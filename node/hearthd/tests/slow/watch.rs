@@ -13,7 +13,7 @@ use hearth_client::kv::PutOptions;
 use hearth_client::options::Options as ClientOptions;
 use hearth_client::txn::{Op, Txn};
 use hearth_client::watch::{self, WatchOptions, WatchUpdate};
-use hearth_testing::{Cluster, Options, events, http, seed};
+use hearthdb_testkit::{Cluster, Options, events, http, seed};
 use rand::RngExt;
 use tokio::sync::watch::{Sender, channel};
 use tokio::task::JoinSet;

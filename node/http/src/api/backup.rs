@@ -8,18 +8,18 @@ use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use hearth_node::chunk_writer::ChunkWriter;
-use hearth_node::request::admission::Work;
-use hearth_node::request::backups::announce_download;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::Parameters;
+use hearthdb_server::chunk_writer::ChunkWriter;
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::backups::announce_download;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::problem::Problem;
 
 use crate::extract::consistency::read_view;
 use crate::openapi::errors;
 
 #[cfg(test)]
-use {crate::extract::consistency::ReadQuery, hearth_api::schema::Binary};
+use {crate::extract::consistency::ReadQuery, hearthdb_api::schema::Binary};
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 

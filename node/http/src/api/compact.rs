@@ -3,11 +3,11 @@
 use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use hearth_api::kv::{CompactRequest, CompactResponse};
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::reject_query;
-use hearth_raft::{Op, ReadError, Reply};
+use hearthdb_api::kv::{CompactRequest, CompactResponse};
+use hearthdb_raft::{Op, ReadError, Reply};
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::extract::RequestHead;
 use crate::extract::body::{invalid_body, receive_json};

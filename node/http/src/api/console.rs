@@ -7,8 +7,8 @@
 use axum::http::Uri;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::reject_query;
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::openapi::errors;
 

@@ -6,10 +6,10 @@ use axum::extract::State;
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_node::request::health::setup_check;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::reject_query;
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::health::setup_check;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 
 use crate::openapi::{self, errors};
 

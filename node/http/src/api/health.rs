@@ -5,13 +5,13 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearth_api::headers::{HEARTH_BUILD, HEARTH_USERS};
-use hearth_node::request::health::{
+use hearthdb_api::headers::{HEARTH_BUILD, HEARTH_USERS};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
+use hearthdb_server::request::health::{
     CHECK_NAMES, Check, application_check, format_check, leader_contact_error, ready_checks,
 };
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 
 use crate::openapi::errors;
 

@@ -3,14 +3,14 @@
 use axum::Json;
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
-use hearth_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
-use hearth_api::kv::PAGE_KEYS_MAX;
-use hearth_node::request::admission::Work;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::Parameters;
-use hearth_raft::{HistoryClock, Key, KeyOutcome, RaftStore, Removal, State};
+use hearthdb_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
+use hearthdb_api::kv::PAGE_KEYS_MAX;
+use hearthdb_raft::{HistoryClock, Key, KeyOutcome, RaftStore, Removal, State};
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::Problem;
 
 use crate::extract::consistency::read_view;
 use crate::extract::path;
@@ -69,7 +69,7 @@ pub(crate) async fn of_key(caller: Caller, uri: Uri) -> Result<Response, Problem
     Ok((headers, reservation.into_response(&page)?).into_response())
 }
 
-fn to_item(change: &hearth_raft::KeyChange, clock: Option<HistoryClock>) -> KeyChange {
+fn to_item(change: &hearthdb_raft::KeyChange, clock: Option<HistoryClock>) -> KeyChange {
     let (event, version, bytes) = match change.outcome {
         KeyOutcome::Put { version, bytes } => (KeyEvent::Put, Some(version), Some(bytes as u64)),
         KeyOutcome::Removed(Removal::Deleted) => (KeyEvent::Delete, None, None),

@@ -8,16 +8,16 @@ use axum::body::{Body, Bytes};
 use axum::http::header::{CONTENT_SECURITY_POLICY, CONTENT_TYPE, ETAG, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
-use hearth_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
-use hearth_api::kv::PutResponse;
-use hearth_node::request::admission::Work;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
-use hearth_raft::{
+use hearthdb_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
+use hearthdb_api::kv::PutResponse;
+use hearthdb_raft::{
     CONTENT_TYPE_BYTES_MAX, Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply,
     TTL_MS_MAX, VALUE_BYTES_MAX,
 };
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::extract::body::{ReceivedBody, receive};
 use crate::extract::consistency::read_view;
@@ -31,7 +31,7 @@ use {
     crate::extract::consistency::{ReadQuery, RevisionQuery},
     crate::extract::preconditions::{ReadConditions, WriteConditions},
     crate::extract::write::WriteHeaders,
-    hearth_api::schema::{Binary, TimeToLive},
+    hearthdb_api::schema::{Binary, TimeToLive},
 };
 
 /// The media type of a value that was written without one.

@@ -8,18 +8,18 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
-use hearth_api::encoding::Base64;
-use hearth_api::headers::HEARTH_REVISION;
-use hearth_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
-use hearth_node::request::budget::Permit;
-use hearth_node::request::caller::{Caller, Consistency, ResultSize};
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{Parameters, invalid_parameter};
-use hearth_raft::{
+use hearthdb_api::encoding::Base64;
+use hearthdb_api::headers::HEARTH_REVISION;
+use hearthdb_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
+use hearthdb_raft::{
     CommonPrefix, KEY_BYTES_MAX, Key, KeyRange, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage,
     RangeRequest, Reply, Rollup, View,
 };
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::request::budget::Permit;
+use hearthdb_server::request::caller::{Caller, Consistency, ResultSize};
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::extract::consistency::read_view;
 use crate::extract::encoding::ValueEncoding;

@@ -2,9 +2,9 @@
 
 use axum::http::Uri;
 use axum::response::Response;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::Parameters;
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::openapi::errors;
 

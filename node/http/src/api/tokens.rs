@@ -7,14 +7,16 @@ use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_api::tokens::{CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact};
-use hearth_node::addresses;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::security::tokens::{Token, TokenRecord};
-use hearth_node::server::parameters::{parse_duration, percent_decode, reject_query};
-use hearth_raft::{Grant, KEY_BYTES_MAX, Op, Rejection, Reply, State, StoredToken};
+use hearthdb_api::tokens::{
+    CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact,
+};
+use hearthdb_raft::{Grant, KEY_BYTES_MAX, Op, Rejection, Reply, State, StoredToken};
+use hearthdb_server::addresses;
+use hearthdb_server::connections::parameters::{parse_duration, percent_decode, reject_query};
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::security::tokens::{Token, TokenRecord};
 
 use crate::api::kv::validate_ttl;
 use crate::extract::RequestHead;

@@ -1,7 +1,7 @@
 //! The layers and extractors of an application's router.
 //!
 //! [`layer`] is the only one that every route has. It adds extensions to a request, and changes a
-//! response only if it is a [`hearth_store::Error`], a panic or a replay. The application adds a
+//! response only if it is a [`hearthdb_store::Error`], a panic or a replay. The application adds a
 //! [`Role`] wherever it wants one.
 
 mod once;
@@ -26,16 +26,16 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
 use futures_util::FutureExt;
-use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, PROBLEM_JSON};
-use hearth_monitoring::logs::with_request_id;
-use hearth_monitoring::traces::{self, Span};
-use hearth_node::request::problem::Problem;
-use hearth_node::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
-use hearth_node::server::connection::Connection;
-use hearth_node::server::request_id::request_id;
-use hearth_node::transactions::local_store::LocalStore;
-use hearth_store::backend::UnloggedError;
-use hearth_store::{Code, Error};
+use hearthdb_api::headers::{HEARTH_IDEMPOTENT_REPLAY, PROBLEM_JSON};
+use hearthdb_monitoring::logs::with_request_id;
+use hearthdb_monitoring::traces::{self, Span};
+use hearthdb_server::connections::connection::Connection;
+use hearthdb_server::connections::request_id::request_id;
+use hearthdb_server::request::problem::Problem;
+use hearthdb_server::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
+use hearthdb_server::transactions::local_store::LocalStore;
+use hearthdb_store::backend::UnloggedError;
+use hearthdb_store::{Code, Error};
 pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
 pub use role::{Principal, RequireRole, Role};

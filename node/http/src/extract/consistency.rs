@@ -1,10 +1,10 @@
 //! The parameters and response headers for the consistency level of a read.
 
 use axum::http::{HeaderMap, HeaderValue};
-use hearth_api::headers::HEARTH_STALENESS_MS;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::problem::Problem;
-use hearth_raft::View;
+use hearthdb_api::headers::HEARTH_STALENESS_MS;
+use hearthdb_raft::View;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::problem::Problem;
 
 use crate::response::data_headers;
 
@@ -57,7 +57,7 @@ mod tests {
     use std::time::Duration;
 
     use axum::http::Uri;
-    use hearth_node::server::parameters::Parameters;
+    use hearthdb_server::connections::parameters::Parameters;
     use proptest::prelude::*;
 
     use super::*;

@@ -2,9 +2,9 @@
 
 use axum::http::Uri;
 use bytes::Bytes;
-use hearth_api::encoding::Base64;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::Parameters;
+use hearthdb_api::encoding::Base64;
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::problem::Problem;
 
 /// The encoding of the values in a response.
 #[derive(Clone, Copy)]

@@ -19,7 +19,7 @@ use std::time::Instant;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
-use hearth_node::transactions::scheduler::Scheduler;
+use hearthdb_server::transactions::scheduler::Scheduler;
 
 /// Input that is rejected unless the endpoint declares it.
 #[derive(Clone, Copy, PartialEq, Eq)]

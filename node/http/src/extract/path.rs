@@ -7,10 +7,10 @@
 use std::borrow::Cow;
 
 use axum::http::Uri;
-use hearth_index::IndexDefinition;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::percent_decode;
-use hearth_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
+use hearthdb_server::connections::parameters::percent_decode;
+use hearthdb_server::request::problem::{Code, Problem};
 
 /// Returns the key in `/v1/kv/{*key}` or `/v1/history/{*key}`.
 pub fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {

@@ -9,10 +9,10 @@ use std::fmt::Write;
 use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::BytesMut;
-use hearth_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_revision};
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{parse_digits, percent_decode};
-use hearth_raft::{FENCES_MAX, Fence, Precondition};
+use hearthdb_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_revision};
+use hearthdb_raft::{FENCES_MAX, Fence, Precondition};
+use hearthdb_server::connections::parameters::{parse_digits, percent_decode};
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::extract::Input;
 use crate::extract::path::validate_lock_name;

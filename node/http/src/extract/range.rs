@@ -1,9 +1,9 @@
 //! Parses the keys that a list or a watch selects: a prefix, a single key or a range.
 
 use axum::http::Uri;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::{first_value, invalid_parameter};
-use hearth_raft::{KEY_BYTES_MAX, Key, KeyRange};
+use hearthdb_raft::{KEY_BYTES_MAX, Key, KeyRange};
+use hearthdb_server::connections::parameters::{first_value, invalid_parameter};
+use hearthdb_server::request::problem::Problem;
 
 use crate::extract::path::{validate_bound, validate_key};
 

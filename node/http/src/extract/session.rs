@@ -1,8 +1,8 @@
 //! Session ID parsing and session errors.
 
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{invalid_parameter, parse_digits};
-use hearth_raft::{SessionError, is_valid_session_id};
+use hearthdb_raft::{SessionError, is_valid_session_id};
+use hearthdb_server::connections::parameters::{invalid_parameter, parse_digits};
+use hearthdb_server::request::problem::{Code, Problem};
 
 /// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::{Parameters, invalid_parameter, parse_digits};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, parse_digits};
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::problem::{Code, Problem};
 
 /// Maximum time by which a client's clock may be ahead when it asks for the present.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);

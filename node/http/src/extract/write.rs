@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
-use hearth_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE};
-use hearth_node::request::caller::{Caller, Idempotency};
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::parse_digits;
-use hearth_node::transactions::scheduler::{Scheduler, WritePermit};
-use hearth_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
+use hearthdb_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE};
+use hearthdb_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
+use hearthdb_server::connections::parameters::parse_digits;
+use hearthdb_server::request::caller::{Caller, Idempotency};
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::transactions::scheduler::{Scheduler, WritePermit};
 
 use crate::extract::RequestHead;
 use crate::extract::preconditions::parse_fences;

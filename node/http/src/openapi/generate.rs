@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use axum::http::Method;
-use hearth_api::headers::PROBLEM_JSON;
-use hearth_node::request::problem::{self, Code};
-use hearth_raft::Action;
+use hearthdb_api::headers::PROBLEM_JSON;
+use hearthdb_raft::Action;
+use hearthdb_server::request::problem::{self, Code};
 use serde_json::Value;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;
@@ -298,7 +298,7 @@ fn string_schema() -> ObjectBuilder {
 
 #[test]
 fn openapi_reference_is_current() {
-    hearth_testing::golden::compare("node/http/openapi.json", &render_json()).unwrap();
+    hearthdb_testkit::golden::compare("node/http/openapi.json", &render_json()).unwrap();
 }
 
 #[test]

@@ -27,7 +27,7 @@
 //! `HEARTH_TRANSCRIPTS=write cargo test --workspace openapi_reference`. The generator adds the parts
 //! common to all routes: the `Hearth-` headers, `X-Request-Id`, the errors that any request can
 //! return, HEAD for each GET, and OPTIONS. Finally, call the operation in
-//! `cluster/acceptance/generated_client.py`.
+//! `tests/acceptance/generated_client.py`.
 
 #[cfg(test)]
 pub(crate) mod generate;
@@ -88,7 +88,7 @@ macro_rules! errors {
                 String,
                 utoipa::openapi::RefOr<utoipa::openapi::response::Response>,
             > {
-                let codes = [$(hearth_node::request::problem::Code::$code),+];
+                let codes = [$(hearthdb_server::request::problem::Code::$code),+];
                 crate::openapi::generate::problems(&codes).responses
             }
         }

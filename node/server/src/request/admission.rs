@@ -19,7 +19,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use hearth_raft::{RaftStore, View};
+use hearthdb_raft::{RaftStore, View};
 
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use hearth_monitoring::metrics::gauge_vec;
+use hearthdb_monitoring::metrics::gauge_vec;
 use prometheus::{IntGaugeVec, Registry};
 use tokio::sync::watch;
 

@@ -8,8 +8,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use hearth_api::cluster::{BackupState, BackupStatus};
-use hearth_raft::RaftStore;
+use hearthdb_api::cluster::{BackupState, BackupStatus};
+use hearthdb_raft::RaftStore;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
-use hearth_raft::{
+use hearthdb_raft::{
     Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RaftStore,
     RangeRequest, Rejection, Session, State, Submitter, View, WriteContext, WriteError,
 };

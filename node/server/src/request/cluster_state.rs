@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use hearth_raft::{ClusterStatus, RaftStore};
+use hearthdb_raft::{ClusterStatus, RaftStore};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

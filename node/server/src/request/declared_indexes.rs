@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use hearth_index::IndexDefinition;
-use hearth_raft::{IndexState, RaftStore, State};
-use hearth_store::backend::Declaration;
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{IndexState, RaftStore, State};
+use hearthdb_store::backend::Declaration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::request::problem::Problem;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_monitoring::metrics::counter_vec;
+use hearthdb_monitoring::metrics::counter_vec;
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, Registry};
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_monitoring::logs::recent::RecentLogs;
+use hearthdb_monitoring::logs::recent::RecentLogs;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::request::problem::{Code, Problem};

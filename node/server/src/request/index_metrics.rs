@@ -1,7 +1,7 @@
 //! Gauges of the indexes. Their names come from requests, so they are not labels.
 
-use hearth_monitoring::metrics::{gauge, gauge_vec};
-use hearth_raft::{IndexState, State};
+use hearthdb_monitoring::metrics::{gauge, gauge_vec};
+use hearthdb_raft::{IndexState, State};
 use prometheus::{IntGauge, IntGaugeVec, Registry};
 
 pub(super) struct IndexMetrics {

@@ -6,11 +6,11 @@
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
-use hearth_api::cluster::{QueueStatus, SingletonStatus};
-use hearth_monitoring::log_throttle::LogThrottle;
-use hearth_monitoring::metrics::{counter_vec, gauge_vec};
-use hearth_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
-use hearth_store::queue::layout::QueueKeys;
+use hearthdb_api::cluster::{QueueStatus, SingletonStatus};
+use hearthdb_monitoring::log_throttle::LogThrottle;
+use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
+use hearthdb_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
+use hearthdb_store::queue::layout::QueueKeys;
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::http::{Method, StatusCode};
-use hearth_monitoring::metrics::{counter_vec, gauge, register};
+use hearthdb_monitoring::metrics::{counter_vec, gauge, register};
 use prometheus::{
     Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Registry,
 };
@@ -242,7 +242,7 @@ fn method_index(method: Option<&Method>) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use hearth_monitoring::registry;
+    use hearthdb_monitoring::registry;
 
     use super::*;
 

@@ -9,9 +9,9 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
-use hearth_monitoring::metrics::gauge_vec;
-use hearth_monitoring::registry;
-use hearth_monitoring::traces::Tracer;
+use hearthdb_monitoring::metrics::gauge_vec;
+use hearthdb_monitoring::registry;
+use hearthdb_monitoring::traces::Tracer;
 use prometheus::{IntGaugeVec, Registry};
 use tokio::runtime::Handle;
 
@@ -158,7 +158,7 @@ impl NodeState {
             scrape_lock: Mutex::default(),
             stopping: AtomicBool::new(false),
             access,
-            application: Authorization::application(hearth_raft::APPLICATION_PRINCIPAL),
+            application: Authorization::application(hearthdb_raft::APPLICATION_PRINCIPAL),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
             is_setting_up: AtomicBool::new(false),

@@ -7,9 +7,9 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
-pub use hearth_api::error::{Code, Outcome, ProblemDetails};
-use hearth_api::tokens::redact;
-use hearth_raft::{
+pub use hearthdb_api::error::{Code, Outcome, ProblemDetails};
+use hearthdb_api::tokens::redact;
+use hearthdb_raft::{
     ChangeError, IndexState, IndexViolation, ReadError, Rejection, Risk, State, WatchError,
     WriteError, index_level,
 };
@@ -336,15 +336,15 @@ impl From<ChangeError> for Problem {
 
 impl Problem {
     /// Returns as much of `error` as a visitor may see.
-    pub fn for_visitor(error: hearth_store::Error) -> Self {
+    pub fn for_visitor(error: hearthdb_store::Error) -> Self {
         let code = error.response_code();
         let detail = error.detail().to_owned().into();
         Self { code, detail, ..Self::from(error) }
     }
 
     /// Converts a problem with a visitor's own request, whose detail the visitor may see.
-    pub fn into_public_error(self) -> hearth_store::Error {
-        let mut error = hearth_store::Error::new(self.code, self.detail)
+    pub fn into_public_error(self) -> hearthdb_store::Error {
+        let mut error = hearthdb_store::Error::new(self.code, self.detail)
             .with_outcome(self.outcome, self.retryable);
         if let Some(delay) = self.retry_after {
             error = error.with_retry_after(delay);
@@ -352,11 +352,11 @@ impl Problem {
         if let Some(limit) = self.limit {
             error = error.with_limit(limit.key());
         }
-        self.index.into_iter().fold(error, hearth_store::Error::with_index)
+        self.index.into_iter().fold(error, hearthdb_store::Error::with_index)
     }
 }
 
-impl From<Problem> for hearth_store::Error {
+impl From<Problem> for hearthdb_store::Error {
     fn from(problem: Problem) -> Self {
         let is_misuse = problem.is_misuse;
         let error = problem.into_public_error();
@@ -364,8 +364,8 @@ impl From<Problem> for hearth_store::Error {
     }
 }
 
-impl From<hearth_store::Error> for Problem {
-    fn from(error: hearth_store::Error) -> Self {
+impl From<hearthdb_store::Error> for Problem {
+    fn from(error: hearthdb_store::Error) -> Self {
         Self {
             retryable: error.is_retryable(),
             outcome: error.outcome(),
@@ -394,7 +394,7 @@ impl IntoResponse for Problem {
 
 #[cfg(test)]
 mod tests {
-    use hearth_raft::Divergence;
+    use hearthdb_raft::Divergence;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
-use hearth_api::tokens::redact;
+use hearthdb_api::tokens::redact;
 use parking_lot::Mutex;
 
 use crate::audit;
@@ -19,7 +19,7 @@ use crate::request::throttle::Throttle;
 
 /// The log target of the access log. Operators name it in `log.level`, so it must not follow the
 /// module's path.
-pub const ACCESS_LOG_TARGET: &str = "hearth_node::http";
+pub const ACCESS_LOG_TARGET: &str = "hearthdb_server::http";
 
 /// Returns a duration in milliseconds, with at most three decimals.
 pub fn to_logged_ms(duration: Duration) -> f64 {

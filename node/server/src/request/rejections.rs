@@ -1,6 +1,6 @@
 //! Limits that cause requests to be rejected, and a rejection counter for each.
 
-use hearth_monitoring::metrics::counter_vec;
+use hearthdb_monitoring::metrics::counter_vec;
 use prometheus::{IntCounter, Registry};
 
 /// Declares [`Limit`] from a table of variants and their configuration keys.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_monitoring::metrics::{counter_vec, gauge};
+use hearthdb_monitoring::metrics::{counter_vec, gauge};
 use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::limits::StreamLimits;

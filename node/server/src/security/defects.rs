@@ -1,7 +1,7 @@
 //! The properties for which a certificate is refused, and the command that reissues it.
 
 use anyhow::Context;
-use hearth_api::crypto::HAS_EXTRA_ECDSA;
+use hearthdb_api::crypto::HAS_EXTRA_ECDSA;
 use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 use x509_parser::certificate::X509Certificate;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
-use hearth_api::crypto::PROVIDER;
-use hearth_api::tokens::redact;
-use hearth_raft::PeerCredentials;
+use hearthdb_api::crypto::PROVIDER;
+use hearthdb_api::tokens::redact;
+use hearthdb_raft::PeerCredentials;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};

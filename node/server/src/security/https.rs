@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
-use hearth_api::crypto::PROVIDER;
+use hearthdb_api::crypto::PROVIDER;
 use rustls::ServerConfig;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::SingleCertAndKey;

@@ -2,7 +2,7 @@
 //!
 //! **Overview.** [`files`] reads the credentials, and [`Security`] provides them to their users:
 //! [`https`] for client connections, [`tokens`] and [`passwords`] for client requests, and
-//! `hearth_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing
+//! `hearthdb_raft::PeerSecurity` for peers. When any file changes, all files are reloaded. Existing
 //! connections stay open, and new ones use the new credentials. An invalid file is logged, and its
 //! previous version stays in use.
 //!
@@ -24,8 +24,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
-use hearth_monitoring::metrics::{counter, gauge_vec};
-use hearth_raft::PeerSecurity;
+use hearthdb_monitoring::metrics::{counter, gauge_vec};
+use hearthdb_raft::PeerSecurity;
 use prometheus::{IntCounter, IntGaugeVec, Registry};
 use tokio::signal::unix::Signal;
 

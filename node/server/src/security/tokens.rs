@@ -11,8 +11,8 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
-use hearth_api::tokens::Role;
-use hearth_raft::{APPLICATION_PRINCIPAL, Grant};
+use hearthdb_api::tokens::Role;
+use hearthdb_raft::{APPLICATION_PRINCIPAL, Grant};
 use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};

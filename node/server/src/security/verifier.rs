@@ -82,5 +82,5 @@ impl ClientCertVerifier for ClientVerifier {
         Ok(ClientCertVerified::assertion())
     }
 
-    hearth_api::signature_methods!();
+    hearthdb_api::signature_methods!();
 }

@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use hearth_index::IndexDefinition;
-use hearth_raft::{Action, Key, KeyRange, RaftStore, RangePage, RangeRequest, View};
-use hearth_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{Action, Key, KeyRange, RaftStore, RangePage, RangeRequest, View};
+use hearthdb_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
 
 use crate::request::admission::Work;
 use crate::request::budget::Permit;

@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_raft::once_key;
-use hearth_store::backend::{
+use hearthdb_raft::once_key;
+use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
     UnnamedEntry, Write, Written,
 };
-use hearth_store::{Entry, Result};
+use hearthdb_store::{Entry, Result};
 
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::local_store::LocalStore;

@@ -2,8 +2,8 @@
 
 use std::sync::atomic::Ordering;
 
-use hearth_raft::{Action, KeyRange, Op, QUEUE_PREFIX, Txn};
-use hearth_store::backend::{Commit, CommitOutcome, Operation};
+use hearthdb_raft::{Action, KeyRange, Op, QUEUE_PREFIX, Txn};
+use hearthdb_store::backend::{Commit, CommitOutcome, Operation};
 
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
@@ -118,7 +118,7 @@ pub(super) fn cost(commit: &Commit) -> Cost {
 
 #[cfg(test)]
 mod tests {
-    use hearth_store::backend::Expiry;
+    use hearthdb_store::backend::Expiry;
 
     use super::*;
 

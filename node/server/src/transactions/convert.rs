@@ -4,12 +4,12 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_raft::{
+use hearthdb_raft::{
     AddOptions, Key, KeyRange, Op, PinnedRecord, Precondition, Predicate, RangeRequest, Reply,
     SessionError, Txn, TxnError, TxnOp, TxnResult,
 };
-use hearth_store::Entry;
-use hearth_store::backend::{
+use hearthdb_store::Entry;
+use hearthdb_store::backend::{
     self, CONTENT_TYPE, Condition, Expiry, Operation, PageRequest, Projection, Write, Written,
 };
 
@@ -27,7 +27,7 @@ pub(super) fn key_text(key: &Key) -> Result<String, Problem> {
 }
 
 pub(super) fn new_entry<K>(
-    store: &hearth_raft::RaftStore,
+    store: &hearthdb_raft::RaftStore,
     name: K,
     record: &PinnedRecord,
     value: Bytes,
@@ -71,9 +71,9 @@ pub(super) fn to_op(write: Write) -> Op {
     match write {
         Write::Put { key, value, expiry, only_if } => {
             let expiry = match expiry {
-                Expiry::Never => hearth_raft::Expiry::Never,
-                Expiry::TtlMs(ms) => hearth_raft::Expiry::new(None, NonZeroU64::new(ms)),
-                Expiry::Keep => hearth_raft::Expiry::Keep,
+                Expiry::Never => hearthdb_raft::Expiry::Never,
+                Expiry::TtlMs(ms) => hearthdb_raft::Expiry::new(None, NonZeroU64::new(ms)),
+                Expiry::Keep => hearthdb_raft::Expiry::Keep,
             };
             let only_if = Vec::from_iter(only_if.map(precondition));
             Op::Put {

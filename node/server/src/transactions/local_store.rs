@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use hearth_raft::Fence;
-use hearth_store::Store;
-use hearth_store::backend::Written;
+use hearthdb_raft::Fence;
+use hearthdb_store::Store;
+use hearthdb_store::backend::Written;
 
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;

@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use hearth_raft::{Condition, Key, State, TTL_MS_MAX, Txn, TxnOp};
+use hearthdb_raft::{Condition, Key, State, TTL_MS_MAX, Txn, TxnOp};
 
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Problem};

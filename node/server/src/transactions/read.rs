@@ -1,9 +1,9 @@
 //! Reads of keys and pages.
 
 use bytes::Bytes;
-use hearth_raft::{Action, KeyRange, PinnedRecord, RangePage, RangeRequest, View};
-use hearth_store::Entry;
-use hearth_store::backend::{Page, PageRequest};
+use hearthdb_raft::{Action, KeyRange, PinnedRecord, RangePage, RangeRequest, View};
+use hearthdb_store::Entry;
+use hearthdb_store::backend::{Page, PageRequest};
 
 use crate::request::caller::{Caller, Consistency, ResultSize};
 use crate::request::problem::Problem;

@@ -10,8 +10,8 @@
 
 use std::collections::BTreeMap;
 
-use hearth_raft::{Condition, Key, KeyRange, Predicate, State};
-use hearth_store::backend::ReadSet;
+use hearthdb_raft::{Condition, Key, KeyRange, Predicate, State};
+use hearthdb_store::backend::ReadSet;
 
 use crate::request::problem::Problem;
 use crate::transactions::convert::{has_revision, to_range};

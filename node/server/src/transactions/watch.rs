@@ -6,9 +6,9 @@ use std::sync::Weak;
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use hearth_raft::{Action, Change, EventId, KeyRange, WatchOutcome, Watcher};
-use hearth_store::backend::{self, Changes};
-use hearth_store::{Error, Event};
+use hearthdb_raft::{Action, Change, EventId, KeyRange, WatchOutcome, Watcher};
+use hearthdb_store::backend::{self, Changes};
+use hearthdb_store::{Error, Event};
 
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;
@@ -52,7 +52,7 @@ struct LocalWatch {
     access_changes: BoxStream<'static, ()>,
     watcher: Watcher,
     /// The events that were read but not delivered.
-    events: VecDeque<hearth_raft::Event>,
+    events: VecDeque<hearthdb_raft::Event>,
     _permit: StreamPermit,
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_raft::{CommittedWrite, IdempotencyKey, KeyRange, Op, Reply, TxnResult, WriteContext};
-use hearth_store::backend::{SequencedKey, Write, Written};
+use hearthdb_raft::{CommittedWrite, IdempotencyKey, KeyRange, Op, Reply, TxnResult, WriteContext};
+use hearthdb_store::backend::{SequencedKey, Write, Written};
 
 use crate::audit;
 use crate::request::caller::{Caller, Idempotency};

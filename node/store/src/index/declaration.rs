@@ -2,7 +2,7 @@
 
 use std::any::type_name;
 
-use hearth_index::{Cast, Field, IndexDefinition};
+use hearthdb_index::{Cast, Field, IndexDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,4 +1,4 @@
-//! Typed indexes. A query is a range of the positions that `hearth_index` defines.
+//! Typed indexes. A query is a range of the positions that `hearthdb_index` defines.
 
 pub(crate) mod declaration;
 mod probe;
@@ -10,7 +10,7 @@ pub(crate) mod violations;
 use std::fmt;
 use std::marker::PhantomData;
 
-use hearth_index::IndexDefinition;
+use hearthdb_index::IndexDefinition;
 use serde::Serialize;
 
 use crate::backend::KeyRange;

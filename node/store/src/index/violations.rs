@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 
 use futures_util::TryStreamExt;
-use hearth_index::{IndexDefinition, has_null};
+use hearthdb_index::{IndexDefinition, has_null};
 
 use crate::backend::{Declaration, KeyRange};
 use crate::read::first_page;

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use hearth_index::Cast;
+use hearthdb_index::Cast;
 use serde_json::value::RawValue;
 
 use super::canonical::STRUCT_MARK;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::{TypeConfig, Vote};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::{TypeConfig, Vote};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, stream_append_sequential};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt, stream};
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::time::Instant;
 

@@ -3,9 +3,9 @@
 use std::sync::Mutex;
 
 use futures_util::{StreamExt, stream};
-use hearth_state::codec;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{Entry, LogId, Payload};
+use hearthdb_state::codec;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::{Entry, LogId, Payload};
 use openraft::network::NetStreamAppend;
 
 use super::*;

@@ -1,7 +1,7 @@
 use std::collections::BTreeMap;
 
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::Membership;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::Membership;
 
 use super::*;
 

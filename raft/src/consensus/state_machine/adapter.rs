@@ -5,15 +5,15 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
-use hearth_state::command::batch::CommandBatch;
-use hearth_state::snapshot::frozen_state::FrozenState;
-use hearth_state::state::contents::State;
-use hearth_state::threads::blocking::blocking;
-use hearth_state::types::raft::{
+use hearthdb_state::command::batch::CommandBatch;
+use hearthdb_state::snapshot::frozen_state::FrozenState;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::types::raft::{
     Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig,
 };
-use hearth_state::watch::Watches;
-use hearth_storage::checkpoint::Checkpoints;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::checkpoint::Checkpoints;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 

@@ -18,19 +18,19 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
-use hearth_state::command::Command;
-use hearth_state::snapshot::frozen_state::FrozenState;
-use hearth_state::state::contents::{State, View};
-use hearth_state::state::indexes::Indexes;
-use hearth_state::state::policy::Policy;
-use hearth_state::state::record::PinnedRecord;
-use hearth_state::threads::background;
-use hearth_state::threads::blocking::in_place;
-use hearth_state::threads::throttle::Activity;
-use hearth_state::watch::Watches;
-use hearth_storage::checkpoint::Checkpoints;
-use hearth_storage::hash_check::HashChecks;
-use hearth_storage::quarantine::Quarantine;
+use hearthdb_state::command::Command;
+use hearthdb_state::snapshot::frozen_state::FrozenState;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::indexes::Indexes;
+use hearthdb_state::state::policy::Policy;
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::threads::background;
+use hearthdb_state::threads::blocking::in_place;
+use hearthdb_state::threads::throttle::Activity;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::checkpoint::Checkpoints;
+use hearthdb_storage::hash_check::HashChecks;
+use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 
@@ -308,7 +308,7 @@ impl StateHandle {
     }
 
     /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
-    /// Blocks on I/O. See `hearth_storage::checkpoint::discard` for when this is safe.
+    /// Blocks on I/O. See `hearthdb_storage::checkpoint::discard` for when this is safe.
     pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
         checkpoints.discard()?;
         self.replace(watches, |old| {

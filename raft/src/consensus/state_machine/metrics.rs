@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_monitoring::metrics::{counter, gauge, histogram};
-use hearth_state::state::contents::State;
-use hearth_state::state::history::History;
-use hearth_state::value_log::ValueDirectory;
+use hearthdb_monitoring::metrics::{counter, gauge, histogram};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::History;
+use hearthdb_state::value_log::ValueDirectory;
 use prometheus::{Histogram, IntCounter, IntGauge, Registry};
 
 /// Metrics for the state machine and its checkpoints.

@@ -1,6 +1,6 @@
-use hearth_state::command::op::{Attachment, Op, TxnOp};
-use hearth_state::types::raft::{Entry, LogId, SnapshotMeta};
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::command::op::{Attachment, Op, TxnOp};
+use hearthdb_state::types::raft::{Entry, LogId, SnapshotMeta};
+use hearthdb_storage::quarantine::Divergence;
 use openraft::RaftSnapshotBuilder;
 use openraft::storage::RaftStateMachine;
 

@@ -1,5 +1,5 @@
 //! Reads the stored values of transactions outside the state lock, before and after they are
-//! applied. See [`hearth_state::state::value_reads`].
+//! applied. See [`hearthdb_state::state::value_reads`].
 
 use std::collections::HashMap;
 use std::io;
@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_state::mvcc::values::read_values;
-use hearth_state::state::record::PinnedRecord;
-use hearth_state::state::value_reads::DeferredReply;
-use hearth_state::types::raft::TypeConfig;
-use hearth_state::types::write_outcome::{ProposeError, ProposeResult};
-use hearth_state::value_log::ValueDirectory;
+use hearthdb_state::mvcc::values::read_values;
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::state::value_reads::DeferredReply;
+use hearthdb_state::types::raft::TypeConfig;
+use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
+use hearthdb_state::value_log::ValueDirectory;
 use openraft::EntryPayload;
 use openraft::storage::EntryResponder;
 

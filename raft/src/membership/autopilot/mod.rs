@@ -12,8 +12,8 @@
 
 use std::collections::BTreeSet;
 
-use hearth_state::types::member::MemberRole;
-use hearth_state::types::member_change::quorum;
+use hearthdb_state::types::member::MemberRole;
+use hearthdb_state::types::member_change::quorum;
 
 use crate::membership::plan::{Members, MembershipView};
 

@@ -6,11 +6,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::member::Member;
-use hearth_state::types::member_change::quorum;
-use hearth_state::types::raft::{Entry, LogId, Payload, StoredMembership, Vote};
-use hearth_storage::disk::data_dir::{DataDir, Identity};
-use hearth_storage::log::LogStore;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member_change::quorum;
+use hearthdb_state::types::raft::{Entry, LogId, Payload, StoredMembership, Vote};
+use hearthdb_storage::disk::data_dir::{DataDir, Identity};
+use hearthdb_storage::log::LogStore;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use parking_lot::Mutex;
 use tokio::sync::watch;

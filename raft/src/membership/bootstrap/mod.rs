@@ -38,7 +38,7 @@
 //! **Clusters whose membership has changed.** The argument above covers only the listed members.
 //! The bootstrap node therefore also aborts if a member of any cluster connects to it. If those
 //! members are unreachable, only a manual [`BootstrapPolicy`] prevents a second cluster; see also
-//! `store/background/superseded.rs`.
+//! `store/repair/superseded.rs`.
 //!
 //! **The cluster ID is random.** If it were derived from the member list, as in other systems, a
 //! node that lost its disk would return as an empty member of the same cluster.
@@ -56,11 +56,11 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_state::codec;
-use hearth_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
-use hearth_state::types::member::Member;
-use hearth_state::types::member_change::quorum;
-use hearth_storage::disk::data_dir::{BOOTSTRAP_FILE, Identity};
+use hearthdb_state::codec;
+use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member_change::quorum;
+use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, Identity};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

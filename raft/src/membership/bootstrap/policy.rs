@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearth_state::command::level::{LEVEL_10, LEVEL_11};
-use hearth_state::types::member::Member;
-use hearth_state::types::membership_codec::MemberAddressV1;
-use hearth_storage::disk::data_dir::DataDirError;
+use hearthdb_state::command::level::{LEVEL_10, LEVEL_11};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::membership_codec::MemberAddressV1;
+use hearthdb_storage::disk::data_dir::DataDirError;
 use tokio::time::Instant;
 
 /// Interval between log messages while a node is waiting.
@@ -16,7 +16,7 @@ pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootstrapPolicy {
     /// Whether to wait for
-    /// [`request_bootstrap`](hearth_storage::disk::data_dir::request_bootstrap).
+    /// [`request_bootstrap`](hearthdb_storage::disk::data_dir::request_bootstrap).
     pub is_manual: bool,
     /// Time to listen for members of an existing cluster before bootstrapping.
     pub discovery_period: Duration,

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearth_state::types::join_message::{JoinRequest, JoinResponse};
-use hearth_state::types::member::MemberRole;
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::{LogId, Membership, StoredMembership};
-use hearth_storage::disk::data_dir::DataDir;
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
+use hearthdb_state::types::member::MemberRole;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::{LogId, Membership, StoredMembership};
+use hearthdb_storage::disk::data_dir::DataDir;
 use tempfile::TempDir;
 
 use super::*;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hearth_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
-use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearth_state::types::member::Member;
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_storage::disk::data_dir::{DataDir, Identity};
+use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
 
 use crate::membership::application::Application;

@@ -12,8 +12,8 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use hearth_state::types::join_message::JoinRequest;
-use hearth_state::types::member::Member;
+use hearthdb_state::types::join_message::JoinRequest;
+use hearthdb_state::types::member::Member;
 
 use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;

@@ -25,11 +25,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearth_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
-use hearth_state::types::member_change::cluster_feature_level;
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::Membership;
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use hearthdb_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
+use hearthdb_state::types::member_change::cluster_feature_level;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::Membership;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 

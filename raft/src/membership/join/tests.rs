@@ -1,6 +1,6 @@
 //! Tests of member ID reservation and claiming.
 
-use hearth_state::command::level::LEVEL_LATEST;
+use hearthdb_state::command::level::LEVEL_LATEST;
 
 use super::client::describe_rejection;
 use super::*;

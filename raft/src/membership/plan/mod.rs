@@ -9,13 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::member::{Member, MemberRole};
-use hearth_state::types::member_change::{
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_state::types::member_change::{
     Change, ChangeRequest, MemberSummary, cluster_feature_level, quorum,
 };
-use hearth_state::types::member_change_error::{ChangeError, Risk};
-use hearth_state::types::raft::{LogId, Membership};
+use hearthdb_state::types::member_change_error::{ChangeError, Risk};
+use hearthdb_state::types::raft::{LogId, Membership};
 
 use crate::transport::handshake::registry::NodeAddresses;
 

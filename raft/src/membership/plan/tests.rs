@@ -25,7 +25,7 @@ fn request(change: Change) -> ChangeRequest {
     ChangeRequest {
         change,
         accepted: None,
-        mode: hearth_state::types::member_change::ChangeMode::Apply,
+        mode: hearthdb_state::types::member_change::ChangeMode::Apply,
     }
 }
 

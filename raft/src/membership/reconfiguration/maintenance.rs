@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::member::MemberRole;
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::Membership;
+use hearthdb_state::types::member::MemberRole;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::Membership;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 

@@ -12,11 +12,11 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::types::member::{Member, MemberRole};
-use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::{Membership, TypeConfig};
-use hearth_storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
+use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::{Membership, TypeConfig};
+use hearthdb_storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::metrics::RaftMetrics;
 use openraft::{ChangeMembers, Precondition};

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use tokio::time::Instant;

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};

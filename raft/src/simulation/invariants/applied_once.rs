@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::history::{ClientOp, HistoryEntry, read_label};
 use crate::simulation::invariants::Outcome::{Held, Skipped};

@@ -1,6 +1,6 @@
 //! A transaction is applied atomically and at most once, even without an idempotency key.
 
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::history::{
     ClientOp, HistoryEntry, LINKED_COUNTERS, WriteFailure, read_label,

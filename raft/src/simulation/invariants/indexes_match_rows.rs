@@ -1,6 +1,6 @@
 //! Every ready index equals a rebuild from its rows, and a unique one has no duplicates.
 
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::invariants::{Invariant, Verdict, held_if};
 use crate::testing::indexes::compare_with_rebuild;

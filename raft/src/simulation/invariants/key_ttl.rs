@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::history::{ClientOp, HistoryEntry};
 use crate::simulation::invariants::Outcome::{Held, Skipped};

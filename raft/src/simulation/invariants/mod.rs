@@ -21,7 +21,7 @@ mod state_machine_safety;
 mod strict_serializability;
 mod watches_are_current;
 
-use hearth_state::state::contents::View;
+use hearthdb_state::state::contents::View;
 
 use crate::simulation::history::{HistoryEntry, Observation};
 use crate::store::api::introspection::NodeInternals;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearth_state::state::policy::Policy;
+use hearthdb_state::state::policy::Policy;
 use tokio::sync::watch;
 
 use crate::store::RaftStore;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_state::types::member::Member;
+use hearthdb_state::types::member::Member;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 

@@ -3,9 +3,9 @@
 
 use std::io::{self, Write};
 
-use hearth_state::fs;
-use hearth_state::threads::blocking::blocking;
-use hearth_storage::disk::data_dir::BACKUP_DOWNLOAD_FILE;
+use hearthdb_state::fs;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_storage::disk::data_dir::BACKUP_DOWNLOAD_FILE;
 
 use crate::store::RaftStore;
 

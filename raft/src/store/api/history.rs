@@ -5,15 +5,15 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use hearth_state::command::key::{Key, KeyRange};
-use hearth_state::mvcc::key_history::{KeyChange, key_history};
-use hearth_state::state::contents::{State, View};
-use hearth_state::types::member_change::quorum;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::key_history::{KeyChange, key_history};
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::types::member_change::quorum;
 
 use crate::clock::cluster_clock::wall_clock_ms;
 use crate::store::RaftStore;
-use crate::store::background::history::{HistoryLimits, retains_deletion};
 use crate::store::errors::ReadError;
+use crate::store::maintenance::history::{HistoryLimits, retains_deletion};
 use crate::store::status::MemberStatus;
 
 /// The error of a translation, because both clocks are truncated to milliseconds.

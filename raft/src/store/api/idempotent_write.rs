@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use hearth_state::command::Command;
-use hearth_state::command::context::WriteContext;
-use hearth_state::command::op::{IdempotencyKey, Op};
-use hearth_state::types::write_outcome::CommittedWrite;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::{IdempotencyKey, Op};
+use hearthdb_state::types::write_outcome::CommittedWrite;
 
 use crate::store::RaftStore;
 use crate::store::api::write::Delivery;

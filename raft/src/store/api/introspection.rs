@@ -1,10 +1,10 @@
 //! Internal node state that the simulation inspects between steps. Not exposed to clients.
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_state::types::join_message::{JoinRequest, JoinResponse};
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::StoredMembership;
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::StoredMembership;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 

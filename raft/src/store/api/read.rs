@@ -3,14 +3,14 @@
 use std::io;
 
 use bytes::Bytes;
-use hearth_state::command::op::Txn;
-use hearth_state::command::query::RangeQuery;
-use hearth_state::command::reply::Reply;
-use hearth_state::mvcc::range::{self, RangePage, RangeRequest};
-use hearth_state::mvcc::values::read_values;
-use hearth_state::state::contents::View;
-use hearth_state::state::record::PinnedRecord;
-use hearth_state::state::txn_budget::TxnBudget;
+use hearthdb_state::command::op::Txn;
+use hearthdb_state::command::query::RangeQuery;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::mvcc::range::{self, RangePage, RangeRequest};
+use hearthdb_state::mvcc::values::read_values;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::state::txn_budget::TxnBudget;
 
 use crate::store::RaftStore;
 use crate::store::errors::ReadError;

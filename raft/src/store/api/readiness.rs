@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::Instant as _;
 use openraft::metrics::RaftMetrics;
 

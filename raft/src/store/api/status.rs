@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::types::member::Member;
-use hearth_state::types::member_change::cluster_feature_level;
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member_change::cluster_feature_level;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 use openraft::{Instant as _, ServerState};

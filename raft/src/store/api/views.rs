@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hearth_state::state::contents::View;
-use hearth_state::state::indexes::Phase;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::indexes::Phase;
 use tokio::time::Instant;
 
 use crate::store::errors::ReadError;

@@ -1,10 +1,10 @@
 //! The store's watch API.
 
-use hearth_state::command::key::KeyRange;
-use hearth_state::mvcc::range::was_quiet;
-use hearth_state::state::contents::{State, View};
-use hearth_state::state::event::EventId;
-use hearth_state::watch::watcher::Watcher;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::mvcc::range::was_quiet;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::event::EventId;
+use hearthdb_state::watch::watcher::Watcher;
 
 use crate::store::RaftStore;
 use crate::store::errors::{ReadError, WatchError};
@@ -77,7 +77,7 @@ impl RaftStore {
     }
 
     /// Stops all current and future watchers with
-    /// [`WatchOutcome::Stopped`](hearth_state::watch::watcher::WatchOutcome::Stopped).
+    /// [`WatchOutcome::Stopped`](hearthdb_state::watch::watcher::WatchOutcome::Stopped).
     pub fn stop_watchers(&self) {
         self.watches.stop();
     }

@@ -8,12 +8,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hearth_state::codec::CodecError;
-use hearth_state::command::Command;
-use hearth_state::command::context::WriteContext;
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::{Rejection, Reply};
-use hearth_state::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
+use hearthdb_state::codec::CodecError;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::{Rejection, Reply};
+use hearthdb_state::types::write_outcome::{CommittedWrite, ProposeError, ProposeResult};
 use tokio::time::Instant;
 
 use crate::store::RaftStore;

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::codec;
-use hearth_state::threads::blocking::blocking;
-use hearth_state::types::join_message::JoinResponse;
+use hearthdb_state::codec;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::types::join_message::JoinResponse;
 use tokio::time::Instant;
 
 use crate::membership::join::client::OTHER_CLUSTER;

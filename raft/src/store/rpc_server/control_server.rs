@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use hearth_state::codec;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::codec;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::raft::VoteRequest;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearth_state::codec;
-use hearth_state::watch::Watches;
-use hearth_storage::checkpoint::Checkpoints;
-use hearth_storage::disk::data_dir::Identity;
-use hearth_storage::spare::SpareFiles;
+use hearthdb_state::codec;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::checkpoint::Checkpoints;
+use hearthdb_storage::disk::data_dir::Identity;
+use hearthdb_storage::spare::SpareFiles;
 use tokio::sync::watch;
 
 use crate::clock::cluster_clock::Clock;
@@ -39,8 +39,8 @@ use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
-use crate::store::background::superseded::ClusterPrecedence;
 use crate::store::read_barrier::ReadBarrier;
+use crate::store::repair::superseded::ClusterPrecedence;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;

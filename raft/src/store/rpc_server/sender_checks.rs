@@ -2,9 +2,9 @@
 
 use std::io;
 
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::LogId;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::LogId;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 

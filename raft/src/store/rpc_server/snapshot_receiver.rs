@@ -15,15 +15,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_state::codec;
-use hearth_state::state::contents::State;
-use hearth_state::sys::is_disk_full_error;
-use hearth_state::threads::blocking::blocking;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
-use hearth_state::value_log::ValueRef;
-use hearth_state::value_log::segment::OpenFile;
-use hearth_storage::checkpoint::incoming::IncomingSnapshot;
+use hearthdb_state::codec;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
+use hearthdb_state::value_log::ValueRef;
+use hearthdb_state::value_log::segment::OpenFile;
+use hearthdb_storage::checkpoint::incoming::IncomingSnapshot;
 use openraft::raft::SnapshotResponse;
 
 use crate::consensus::snapshot_data::SnapshotData;

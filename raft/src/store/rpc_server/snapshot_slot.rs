@@ -2,7 +2,7 @@
 
 use std::future::Future;
 
-use hearth_state::types::id_codec::VoteV1;
+use hearthdb_state::types::id_codec::VoteV1;
 use tokio::sync::watch;
 
 /// Allows one incoming snapshot transfer at a time, preferring the newest.

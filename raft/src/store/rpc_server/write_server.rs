@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use hearth_monitoring::traces::TraceContext;
-use hearth_state::codec;
-use hearth_state::command::Command;
-use hearth_state::command::check::InvalidCommand;
-use hearth_state::types::write_outcome::ProposeResult;
+use hearthdb_monitoring::traces::TraceContext;
+use hearthdb_state::codec;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::check::InvalidCommand;
+use hearthdb_state::types::write_outcome::ProposeResult;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_state::command::Command;
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::Reply;
-use hearth_state::state::sessions::Session;
-use hearth_state::types::id_codec::VoteV1;
-use hearth_storage::log::in_flight_sync::StallDetector;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::sessions::Session;
+use hearthdb_state::types::id_codec::VoteV1;
+use hearthdb_storage::log::in_flight_sync::StallDetector;
 use openraft::Instant as _;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};

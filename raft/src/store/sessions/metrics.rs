@@ -1,6 +1,6 @@
 //! Metrics for sessions.
 
-use hearth_monitoring::metrics::{counter, gauge};
+use hearthdb_monitoring::metrics::{counter, gauge};
 use prometheus::{IntCounter, IntGauge, Registry};
 
 /// Metrics that the leader reports for sessions.

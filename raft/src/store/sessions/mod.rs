@@ -1,6 +1,6 @@
 //! Session renewal and expiry, both of which go through the leader.
 //!
-//! **Design.** Opening and closing a session are commands (see [`hearth_state::state::sessions`]).
+//! **Design.** Opening and closing a session are commands (see [`hearthdb_state::state::sessions`]).
 //! In between, the client sends periodic renewals, which the leader records only in memory. They
 //! need no log entry and no disk write, and concurrent renewals share one leadership confirmation.
 //! The leader proposes a session's expiry once its client has been silent for the full TTL.

@@ -3,7 +3,7 @@
 //! **Safety.** The node keeps its ID, its vote and its log, and Raft does not run until the repair
 //! is complete. The copy must reach the start of the log, so that the node again has every entry
 //! that it acknowledged. The old key index is deleted when the copy is durable and loads. The old
-//! value files become [spare files](hearth_storage::spare), because the copy may lack values. They
+//! value files become [spare files](hearthdb_storage::spare), because the copy may lack values. They
 //! are deleted here only if they cannot be rebuilt, and a leader that has read all of its values
 //! offers a copy that would not fit beside them.
 //!
@@ -22,15 +22,15 @@ use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hearth_state::codec;
-use hearth_state::fs::{self, remove_if_exists};
-use hearth_state::state::contents::View;
-use hearth_state::storage_error::is_corruption;
-use hearth_state::threads::blocking::blocking;
-use hearth_storage::checkpoint::{Checkpoints, load, verify};
-use hearth_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
-use hearth_storage::log::LogStore;
-use hearth_storage::spare::SpareFiles;
+use hearthdb_state::codec;
+use hearthdb_state::fs::{self, remove_if_exists};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::storage_error::is_corruption;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
+use hearthdb_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
+use hearthdb_storage::log::LogStore;
+use hearthdb_storage::spare::SpareFiles;
 use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;

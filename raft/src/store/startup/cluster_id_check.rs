@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use hearth_state::types::member::{Member, MemberRole};
-use hearth_state::types::member_change::quorum;
-use hearth_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
-use hearth_storage::log::LogStore;
+use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_state::types::member_change::quorum;
+use hearthdb_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
+use hearthdb_storage::log::LogStore;
 
-use crate::store::background::refusal;
-use crate::store::background::superseded::{self, ClusterPrecedence, STARTUP_TIMEOUT};
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
+use crate::store::repair::refusal;
+use crate::store::repair::superseded::{self, ClusterPrecedence, STARTUP_TIMEOUT};
 use crate::store::startup::storage;
 use crate::transport::handshake::client::{ConnectError, is_same_cluster};
 use crate::transport::handshake::message::{

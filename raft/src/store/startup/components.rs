@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use hearth_state::threads::blocking::BlockingPool;
-use hearth_storage::log::in_flight_sync::StallDetector;
+use hearthdb_state::threads::blocking::BlockingPool;
+use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 

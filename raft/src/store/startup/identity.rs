@@ -3,21 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::fs;
-use hearth_state::types::join_message::JoinRequest;
-use hearth_state::types::member::Member;
-use hearth_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity, LOG_DIR};
-use hearth_storage::disk::space::DiskMonitor;
-use hearth_storage::disk::staging_dir;
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::fs;
+use hearthdb_state::types::join_message::JoinRequest;
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity, LOG_DIR};
+use hearthdb_storage::disk::space::DiskMonitor;
+use hearthdb_storage::disk::staging_dir;
 use parking_lot::Mutex;
 
 use crate::membership::bootstrap::policy::{BootstrapError, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::client::JoinClient;
-use crate::store::background::refusal;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
+use crate::store::repair::refusal;
 use crate::store::startup::{cluster_id_check, storage};
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::socket::tcp::TcpListener;

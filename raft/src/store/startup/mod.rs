@@ -21,8 +21,8 @@ mod tasks;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearth_storage::disk::data_dir::{DataDir, DataDirError};
-use hearth_storage::disk::staging_dir;
+use hearthdb_storage::disk::data_dir::{DataDir, DataDirError};
+use hearthdb_storage::disk::staging_dir;
 use prometheus::Registry;
 
 use crate::consensus::state_machine::latest_membership;

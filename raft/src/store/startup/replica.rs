@@ -3,14 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use hearth_state::state::contents::View;
-use hearth_state::storage_error::is_corruption;
-use hearth_state::watch::Watches;
-use hearth_storage::checkpoint::Checkpoints;
-use hearth_storage::disk::data_dir::{BOOT_CLOCK_FILE, CLOCK_FILE, IDENTITY_FILE, QUARANTINE_FILE};
-use hearth_storage::log::LogStore;
-use hearth_storage::quarantine;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::storage_error::is_corruption;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::checkpoint::Checkpoints;
+use hearthdb_storage::disk::data_dir::{
+    BOOT_CLOCK_FILE, CLOCK_FILE, IDENTITY_FILE, QUARANTINE_FILE,
+};
+use hearthdb_storage::log::LogStore;
+use hearthdb_storage::quarantine;
+use hearthdb_storage::quarantine::Divergence;
 use prometheus::Registry;
 
 use crate::clock::anchor::ClockAnchor;

@@ -6,16 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearth_state::fs::remove_if_exists;
-use hearth_state::state::contents::{State, View};
-use hearth_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
-use hearth_state::threads;
-use hearth_state::types::raft::{LogId, StoredMembership};
-use hearth_storage::checkpoint::{Checkpoints, load, verify};
-use hearth_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_COPY_DIR, STATE_DIR};
-use hearth_storage::disk::ownership;
-use hearth_storage::log::salvage::CheckpointEnd;
-use hearth_storage::log::{LogOptions, LogStore};
+use hearthdb_state::fs::remove_if_exists;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
+use hearthdb_state::threads;
+use hearthdb_state::types::raft::{LogId, StoredMembership};
+use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
+use hearthdb_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_COPY_DIR, STATE_DIR};
+use hearthdb_storage::disk::ownership;
+use hearthdb_storage::log::salvage::CheckpointEnd;
+use hearthdb_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;

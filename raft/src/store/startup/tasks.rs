@@ -4,30 +4,31 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearth_state::threads::blocking::BlockingPool;
-use hearth_state::value_log::replicas::ReplicaCall;
-use hearth_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
-use hearth_storage::spare::SpareFiles;
+use hearthdb_state::threads::blocking::BlockingPool;
+use hearthdb_state::value_log::replicas::ReplicaCall;
+use hearthdb_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
+use hearthdb_storage::spare::SpareFiles;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::ElectionGate;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
-use crate::store::background::application::ApplicationMonitor;
-use crate::store::background::capacity::CapacityMonitor;
-use crate::store::background::failure_detector::FailureDetector;
-use crate::store::background::history::{self, GarbageCollector, HistoryLimits};
-use crate::store::background::index_builder::IndexBuilder;
-use crate::store::background::leader_placement::LeaderPlacement;
-use crate::store::background::repair::Repairer;
-use crate::store::background::superseded::ClusterPrecedence;
-use crate::store::background::{
-    catch_up, checkpoint_schedule, clock_sync, disk_stall, election_backoff, file_scrub,
-    key_expiry, log_recovery, purge_log, raft_failure, refusal, scrub, staleness,
-};
+use crate::store::failover::capacity::CapacityMonitor;
+use crate::store::failover::failure_detector::FailureDetector;
+use crate::store::failover::leader_placement::LeaderPlacement;
+use crate::store::failover::{disk_stall, election_backoff, raft_failure};
 use crate::store::leadership_transfer::LeadershipTransfer;
+use crate::store::maintenance::application::ApplicationMonitor;
+use crate::store::maintenance::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::maintenance::index_builder::IndexBuilder;
+use crate::store::maintenance::{
+    catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness,
+};
 use crate::store::options::StoreOptions;
+use crate::store::repair::superseded::ClusterPrecedence;
+use crate::store::repair::value_files::Repairer;
+use crate::store::repair::{file_scrub, log_recovery, refusal, scrub};
 use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
 use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};

@@ -1,7 +1,7 @@
 //! The local part of a hash check, regardless of which node coordinates it.
 
-use hearth_storage::hash_check::{HashStatus, StateDigest};
-use hearth_storage::quarantine::Divergence;
+use hearthdb_storage::hash_check::{HashStatus, StateDigest};
+use hearthdb_storage::quarantine::Divergence;
 
 use crate::consensus::state_machine::StateHandle;
 use crate::transport::rpc::message::StateHashV1;

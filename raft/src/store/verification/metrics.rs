@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_monitoring::metrics::{counter_vec, gauge, histogram};
+use hearthdb_monitoring::metrics::{counter_vec, gauge, histogram};
 use prometheus::{Histogram, IntCounterVec, IntGauge, Registry};
 
 use crate::store::verification::verdict::{Finding, Verification};

@@ -4,11 +4,11 @@
 //! `cluster.verify_interval`.
 //! 1. The node writes a hash-check command, which changes nothing. Every member takes a view at the
 //!    end of the log entry that contains it, the *hash-check entry*, and hashes the view in the
-//!    background ([`hearth_storage::hash_check`]).
+//!    background ([`hearthdb_storage::hash_check`]).
 //! 2. The node requests that hash from every member.
 //! 3. If a majority of the voters agree ([`verdict`]), the node notifies the members that differ.
 //!    They check their own hash again and take themselves out of service
-//!    ([`hearth_storage::quarantine`]).
+//!    ([`hearthdb_storage::quarantine`]).
 //!
 //! **Deciding which state is correct.** A state is considered correct if a majority of the voters,
 //! and at least two members, agree on it. Without such a majority, no member is quarantined: the
@@ -34,13 +34,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_state::command::Command;
-use hearth_state::command::op::Op;
-use hearth_state::command::reply::Reply;
-use hearth_state::threads::coalesce::Coalescer;
-use hearth_state::types::member::Member;
-use hearth_state::types::write_outcome::ProposeError;
-use hearth_storage::hash_check::StateDigest;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::threads::coalesce::Coalescer;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::write_outcome::ProposeError;
+use hearthdb_storage::hash_check::StateDigest;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};

@@ -1,5 +1,5 @@
 //! The behaviour of a node that learns that its state is wrong. See
-//! [`hearth_storage::quarantine`].
+//! [`hearthdb_storage::quarantine`].
 //!
 //! The node does not campaign as long as another node can become leader. If no election succeeds,
 //! this node may hold the only remaining copy of the latest committed entries, and it does not vote
@@ -11,16 +11,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::threads::blocking::blocking;
-use hearth_state::watch::Watches;
-use hearth_storage::quarantine;
-use hearth_storage::quarantine::Divergence;
+use hearthdb_state::threads::blocking::blocking;
+use hearthdb_state::watch::Watches;
+use hearthdb_storage::quarantine;
+use hearthdb_storage::quarantine::Divergence;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::{Raft, StateHandle};
-use crate::store::background::disk_stall::CORE_PROBE_TIMEOUT;
+use crate::store::failover::disk_stall::CORE_PROBE_TIMEOUT;
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::verification::metrics::VerifyMetrics;
 

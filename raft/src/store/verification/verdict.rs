@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_state::types::raft::StoredMembership;
-use hearth_storage::hash_check::StateDigest;
+use hearthdb_state::types::raft::StoredMembership;
+use hearthdb_storage::hash_check::StateDigest;
 
 use crate::consensus::read_index::is_quorum;
 use crate::transport::rpc::message::StateHashV1;
@@ -131,8 +131,8 @@ fn not_compared_reason(response: &StateHashV1, index: u64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::types::member::Member;
-    use hearth_state::types::raft::Membership;
+    use hearthdb_state::types::member::Member;
+    use hearthdb_state::types::raft::Membership;
 
     use super::*;
 

@@ -14,9 +14,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use hearth_state::codec::MIGRATION_ADVICE;
-use hearth_state::command::level::{LEVEL_LATEST, UPGRADE_ADVICE};
-use hearth_storage::disk::data_dir::Identity;
+use hearthdb_state::codec::MIGRATION_ADVICE;
+use hearthdb_state::command::level::{LEVEL_LATEST, UPGRADE_ADVICE};
+use hearthdb_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::transport::frame::FRAME_BYTES_MAX;
@@ -327,7 +327,7 @@ pub(crate) enum AdmissionV1 {
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::codec;
+    use hearthdb_state::codec;
 
     use super::*;
 

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 

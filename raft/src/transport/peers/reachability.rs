@@ -8,8 +8,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearth_monitoring::log_throttle::LOG_REPEAT_INTERVAL;
-use hearth_state::types::member::Member;
+use hearthdb_monitoring::log_throttle::LOG_REPEAT_INTERVAL;
+use hearthdb_state::types::member::Member;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

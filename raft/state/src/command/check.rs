@@ -7,7 +7,7 @@
 use std::fmt::Display;
 use std::num::NonZeroU64;
 
-use hearth_index::{IndexDefinition, TERM_BYTES_MAX};
+use hearthdb_index::{IndexDefinition, TERM_BYTES_MAX};
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::Command;

@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use hearth_index::IndexDefinition;
+use hearthdb_index::IndexDefinition;
 use serde::{Deserialize, Serialize};
 
 use crate::command::index::IndexStep;

@@ -5,7 +5,7 @@
 //! settings can differ between nodes. Responses are removed in revision order once they expire.
 //!
 //! **Size limit.** When the table is full, the leader rejects writes with idempotency keys before
-//! proposing them (`hearth_raft::consensus::idempotency_quota`). Applying a write never evicts a
+//! proposing them (`hearthdb_raft::consensus::idempotency_quota`). Applying a write never evicts a
 //! response that is in use and needs no limit of its own: the table exceeds the leader's limit only
 //! by the writes that were in flight when it was reached.
 //!

@@ -1,4 +1,4 @@
-//! Messages between a joining node and the leader. See `hearth_raft::membership::join`.
+//! Messages between a joining node and the leader. See `hearthdb_raft::membership::join`.
 
 use serde::{Deserialize, Serialize};
 

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ChangeError {
     /// The node is not the leader. Contains the leader's ID if known, and
-    /// `hearth_raft::store::RaftStore::change_membership` retries there.
+    /// `hearthdb_raft::store::RaftStore::change_membership` retries there.
     #[error("no leader is elected or reachable. A membership change requires a quorum of voters")]
     NotLeader(Option<u64>),
     /// The member does not exist.

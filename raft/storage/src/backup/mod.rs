@@ -34,16 +34,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_state::command::reply::Reply;
-use hearth_state::state::contents::{State, View};
-use hearth_state::state::idempotency_table::IdempotencyEntry;
-use hearth_state::state::indexes::INDEX_PREFIX;
-use hearth_state::state::record::Record;
-use hearth_state::storage_error::{corruption, is_malformed};
-use hearth_state::threads::background;
-use hearth_state::threads::throttle::Activity;
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_state::value_log::builder::ValueImporter;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::idempotency_table::IdempotencyEntry;
+use hearthdb_state::state::indexes::INDEX_PREFIX;
+use hearthdb_state::state::record::Record;
+use hearthdb_state::storage_error::{corruption, is_malformed};
+use hearthdb_state::threads::background;
+use hearthdb_state::threads::throttle::Activity;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_state::value_log::builder::ValueImporter;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -499,11 +499,11 @@ fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 
 #[cfg(test)]
 mod tests {
-    use hearth_state::command::key::Key;
-    use hearth_state::command::level::LEVEL_LATEST;
-    use hearth_state::command::op::Op;
-    use hearth_state::state::history::History;
-    use hearth_state::value_log::ValueDirectory;
+    use hearthdb_state::command::key::Key;
+    use hearthdb_state::command::level::LEVEL_LATEST;
+    use hearthdb_state::command::op::Op;
+    use hearthdb_state::state::history::History;
+    use hearthdb_state::value_log::ValueDirectory;
     use tempfile::TempDir;
 
     use super::*;

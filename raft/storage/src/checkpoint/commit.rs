@@ -7,8 +7,8 @@
 use std::io;
 use std::sync::Arc;
 
-use hearth_state::sys::is_disk_full_error;
-use hearth_state::value_log::ValueFile;
+use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_state::value_log::ValueFile;
 use parking_lot::MutexGuard;
 
 use crate::checkpoint::Checkpoints;

@@ -22,11 +22,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_state::fs;
-use hearth_state::state::contents::View;
-use hearth_state::storage_error::corruption;
-use hearth_state::sys::{free_disk_bytes, is_disk_full_error};
-use hearth_state::value_log::{ValueFileV1, ValueLog};
+use hearthdb_state::fs;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::storage_error::corruption;
+use hearthdb_state::sys::{free_disk_bytes, is_disk_full_error};
+use hearthdb_state::value_log::{ValueFileV1, ValueLog};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::manifest::ManifestV3;

@@ -3,17 +3,17 @@
 //!
 //! A journal is written under a temporary name, synced, renamed, and then listed in the manifest.
 //! It can therefore be corrupt, but never torn. It uses the common
-//! [`items`](hearth_state::snapshot::items) format.
+//! [`items`](hearthdb_state::snapshot::items) format.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-use hearth_state::fs;
-use hearth_state::snapshot::frozen_state::FrozenState;
-use hearth_state::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
-use hearth_state::storage_error::corrupt_file;
-use hearth_state::threads::throttle::{Throttle, ThrottleControl};
+use hearthdb_state::fs;
+use hearthdb_state::snapshot::frozen_state::FrozenState;
+use hearthdb_state::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
+use hearthdb_state::storage_error::corrupt_file;
+use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::manifest::JournalV1;

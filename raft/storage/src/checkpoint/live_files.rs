@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_state::value_log::{ValueDirectory, ValueFile};
+use hearthdb_state::value_log::{ValueDirectory, ValueFile};
 
 use crate::checkpoint::manifest::ManifestV3;
 use crate::checkpoint::position::CheckpointPosition;

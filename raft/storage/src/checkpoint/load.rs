@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::{io, thread};
 
-use hearth_state::snapshot::restore::{RestoredRange, StateBuilder};
-use hearth_state::state::contents::State;
-use hearth_state::state::history::History;
-use hearth_state::storage_error::{is_corruption, with_path};
-use hearth_state::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
+use hearthdb_state::snapshot::restore::{RestoredRange, StateBuilder};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::History;
+use hearthdb_state::storage_error::{is_corruption, with_path};
+use hearthdb_state::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 
 use crate::checkpoint::manifest::{self, BaseV1, ManifestV3};
 use crate::checkpoint::{base, discard, journal};

@@ -8,12 +8,12 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use hearth_state::codec::{self, MIGRATION_ADVICE};
-use hearth_state::fs;
-use hearth_state::snapshot::frames;
-use hearth_state::snapshot::items::{self, ItemKindV1, MetaV3, Position};
-use hearth_state::storage_error::{corruption, with_path};
-use hearth_state::value_log::ValueFileV1;
+use hearthdb_state::codec::{self, MIGRATION_ADVICE};
+use hearthdb_state::fs;
+use hearthdb_state::snapshot::frames;
+use hearthdb_state::snapshot::items::{self, ItemKindV1, MetaV3, Position};
+use hearthdb_state::storage_error::{corruption, with_path};
+use hearthdb_state::value_log::ValueFileV1;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::files::{RemoveOnDrop, missing_file_error, sync_directory};

@@ -1,5 +1,5 @@
 //! Checkpoints, the on-disk state: write-once bases, journals of incremental changes, and the files
-//! of the [value log](hearth_state::value_log). Bases and journals store the *key index*: the current
+//! of the [value log](hearthdb_state::value_log). Bases and journals store the *key index*: the current
 //! record of each key.
 //!
 //! | Entry in `state/` | Contents |
@@ -69,13 +69,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use hearth_state::fs;
-use hearth_state::state::contents::{State, View};
-use hearth_state::state::dirty_set::DirtySet;
-use hearth_state::threads::background;
-use hearth_state::threads::throttle::ThrottleControl;
-use hearth_state::types::raft::LogId;
-use hearth_state::value_log::{ValueDirectory, ValueFile};
+use hearthdb_state::fs;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::dirty_set::DirtySet;
+use hearthdb_state::threads::background;
+use hearthdb_state::threads::throttle::ThrottleControl;
+use hearthdb_state::types::raft::LogId;
+use hearthdb_state::value_log::{ValueDirectory, ValueFile};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
 

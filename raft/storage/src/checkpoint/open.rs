@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use hearth_state::fs;
-use hearth_state::state::contents::{State, View};
-use hearth_state::threads::throttle::ThrottleControl;
-use hearth_state::value_log::{self, ValueDirectory, ValueLog};
+use hearthdb_state::fs;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::threads::throttle::ThrottleControl;
+use hearthdb_state::value_log::{self, ValueDirectory, ValueLog};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};
 

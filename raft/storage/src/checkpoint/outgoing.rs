@@ -11,12 +11,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearth_state::fs;
-use hearth_state::storage_error::{corruption, is_malformed, with_path};
-use hearth_state::sys::is_media_error;
-use hearth_state::threads::background;
-use hearth_state::types::raft::SnapshotMeta;
-use hearth_state::value_log::ValueFile;
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::{corruption, is_malformed, with_path};
+use hearthdb_state::sys::is_media_error;
+use hearthdb_state::threads::background;
+use hearthdb_state::types::raft::SnapshotMeta;
+use hearthdb_state::value_log::ValueFile;
 
 use crate::checkpoint::live_files::LiveFiles;
 use crate::checkpoint::manifest::ManifestV3;

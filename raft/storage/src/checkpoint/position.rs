@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use hearth_state::command::level::LEVEL_10;
-use hearth_state::state::contents::State;
-use hearth_state::types::raft::{LogId, SnapshotMeta, StoredMembership};
+use hearthdb_state::command::level::LEVEL_10;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::types::raft::{LogId, SnapshotMeta, StoredMembership};
 
 /// On-disk size of a cached response, which [`State::index_bytes`] does not include.
 const CACHED_RESPONSE_BYTES: u64 = 80;

@@ -7,12 +7,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use hearth_state::fs;
-use hearth_state::storage_error::{corrupt_file, is_corruption, with_path};
-use hearth_state::sys::is_media_error;
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_state::types::raft::StoredMembership;
-use hearth_state::value_log::directory::{file_name, parse_file_number};
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::{corrupt_file, is_corruption, with_path};
+use hearthdb_state::sys::is_media_error;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_state::types::raft::StoredMembership;
+use hearthdb_state::value_log::directory::{file_name, parse_file_number};
 use prometheus::IntCounter;
 
 use crate::checkpoint::manifest::{self, ManifestV3};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use hearth_state::fs;
-use hearth_state::snapshot::frozen_state::FrozenState;
-use hearth_state::state::contents::State;
-use hearth_state::state::record::Record;
-use hearth_state::sys::is_disk_full_error;
-use hearth_state::threads::background::{self, Priority};
-use hearth_state::value_log::{ValueFile, ValueLog};
+use hearthdb_state::fs;
+use hearthdb_state::snapshot::frozen_state::FrozenState;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::record::Record;
+use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_state::threads::background::{self, Priority};
+use hearthdb_state::value_log::{ValueFile, ValueLog};
 
 use crate::checkpoint::base_builder::StagedBases;
 use crate::checkpoint::manifest::{JournalV1, ManifestV3};

@@ -1,6 +1,6 @@
 //! Metrics for the disk that holds the data directory.
 
-use hearth_monitoring::metrics::gauge;
+use hearthdb_monitoring::metrics::gauge;
 use prometheus::{IntGauge, Registry};
 
 /// Gauges for free disk space.

@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hearth_state::command::level::LEVEL_OLDEST;
-use hearth_state::fs::{self, remove_if_exists};
+use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::fs::{self, remove_if_exists};
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,

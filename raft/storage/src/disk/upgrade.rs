@@ -11,8 +11,8 @@ use std::io;
 use std::io::ErrorKind::{InvalidData, NotADirectory, NotFound};
 use std::path::Path;
 
-use hearth_state::command::level::LEVEL_OLDEST;
-use hearth_state::sys::is_media_error;
+use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::sys::is_media_error;
 
 use crate::checkpoint::verify;
 use crate::disk::data_dir::{DataDirError, LOG_DIR, STATE_DIR, read_identity};

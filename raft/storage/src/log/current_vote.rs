@@ -1,6 +1,6 @@
 //! This node's current vote, for readers that must not wait for the log.
 
-use hearth_state::types::id_codec::VoteV1;
+use hearthdb_state::types::id_codec::VoteV1;
 use parking_lot::Mutex;
 
 /// The last vote passed to the log. It is updated before the vote is durable, and therefore before

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use hearth_state::storage_error::corruption;
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_state::types::payload_codec::payload_size_bytes;
-use hearth_state::types::raft::{Entry, Payload};
+use hearthdb_state::storage_error::corruption;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_state::types::payload_codec::payload_size_bytes;
+use hearthdb_state::types::raft::{Entry, Payload};
 use serde::{Deserialize, Serialize};
 
 use crate::log::records::Record;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hearth_state::types::id_codec::LogIdV1;
+use hearthdb_state::types::id_codec::LogIdV1;
 
 /// Entries that damage has removed from the end of a node's log.
 ///

@@ -20,11 +20,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::codec;
-use hearth_state::fs;
-use hearth_state::storage_error::with_path;
-use hearth_state::sys;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::codec;
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::with_path;
+use hearthdb_state::sys;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 

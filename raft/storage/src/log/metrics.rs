@@ -1,6 +1,6 @@
 //! Metrics for the log files.
 
-use hearth_monitoring::metrics::gauge;
+use hearthdb_monitoring::metrics::gauge;
 use prometheus::{IntGauge, Registry};
 
 /// Gauges for the size of the log and for disk stalls.

@@ -80,13 +80,13 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use hearth_monitoring::metrics::histogram;
-use hearth_state::command::batch::CommandBatch;
-use hearth_state::fs;
-use hearth_state::storage_error::corruption;
-use hearth_state::sys::boot_id;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{Entry, LogId, Payload, StoredMembership, TypeConfig, Vote};
+use hearthdb_monitoring::metrics::histogram;
+use hearthdb_state::command::batch::CommandBatch;
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::corruption;
+use hearthdb_state::sys::boot_id;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::{Entry, LogId, Payload, StoredMembership, TypeConfig, Vote};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prometheus::Registry;
@@ -127,7 +127,7 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         // A short simulation must start new segments, and read entries from disk.
-        if hearth_state::simulation::is_active() {
+        if hearthdb_state::simulation::is_active() {
             return Self {
                 segment_bytes: 64 << 10,
                 cache_bytes_max: 16 << 10,

@@ -10,11 +10,11 @@
 use std::io;
 
 use bytes::Bytes;
-use hearth_state::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
-use hearth_state::storage_error::corruption;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::payload_codec::{payload_from_parts, payload_parts};
-use hearth_state::types::raft::Entry;
+use hearthdb_state::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
+use hearthdb_state::storage_error::corruption;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::payload_codec::{payload_from_parts, payload_parts};
+use hearthdb_state::types::raft::Entry;
 use serde::{Deserialize, Serialize};
 
 use crate::log::frame::Frame;
@@ -219,9 +219,9 @@ fn record_too_large(bytes: usize) -> io::Error {
 mod tests {
     use std::collections::BTreeMap;
 
-    use hearth_state::command::Command;
-    use hearth_state::types::member::Member;
-    use hearth_state::types::raft::{LogId, Membership};
+    use hearthdb_state::command::Command;
+    use hearthdb_state::types::member::Member;
+    use hearthdb_state::types::raft::{LogId, Membership};
     use openraft::EntryPayload;
 
     use super::*;

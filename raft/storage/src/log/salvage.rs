@@ -14,11 +14,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hearth_state::fs;
-use hearth_state::storage_error::{corruption, is_corruption};
-use hearth_state::sys::is_disk_full_error;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{Entry, Payload};
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::{corruption, is_corruption};
+use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::{Entry, Payload};
 
 use crate::disk::files::{RemoveOnDrop, sync_directory};
 use crate::log::entries::Position;

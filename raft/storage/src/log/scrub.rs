@@ -2,10 +2,10 @@
 
 use std::io;
 
-use hearth_state::fs::remove_if_exists;
-use hearth_state::storage_error::{corruption, is_corruption};
-use hearth_state::sys::is_media_error;
-use hearth_state::types::raft::Entry;
+use hearthdb_state::fs::remove_if_exists;
+use hearthdb_state::storage_error::{corruption, is_corruption};
+use hearthdb_state::sys::is_media_error;
+use hearthdb_state::types::raft::Entry;
 
 use crate::log::segment::{self, Segment};
 use crate::log::segment_marker::{self, SegmentMarker};

@@ -18,9 +18,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearth_state::fs;
-use hearth_state::storage_error::{corruption, with_message, with_path};
-use hearth_state::sys::is_disk_full_error;
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::{corruption, with_message, with_path};
+use hearthdb_state::sys::is_disk_full_error;
 
 use crate::disk::files::sync_directory;
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_state::fs;
-use hearth_state::simulation::random_below;
+use hearthdb_state::fs;
+use hearthdb_state::simulation::random_below;
 
 use crate::log::LogStore;
 use crate::log::frame::SECTOR_LEN;

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::io;
 
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::{Entry, TypeConfig};
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::{Entry, TypeConfig};
 use openraft::storage::IOFlushed;
 
 use crate::log::entries::{EntryIndex, Position};

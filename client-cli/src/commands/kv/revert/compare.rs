@@ -8,7 +8,7 @@ use hearth_client::client::Client;
 use hearth_client::error::Error;
 use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
 use hearth_client::watch::{Change, WatchOptions};
-use hearth_store::queue::layout;
+use hearthdb_store::queue::layout;
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
-use hearth_testing::http::{Outcome, Write};
-use hearth_testing::workload::{Workload, WriteMix};
-use hearth_testing::{Cluster, Options, binary, wait};
+use hearthdb_testkit::http::{Outcome, Write};
+use hearthdb_testkit::workload::{Workload, WriteMix};
+use hearthdb_testkit::{Cluster, Options, binary, wait};
 use serde_json::Value;
 
 use crate::fixture::{

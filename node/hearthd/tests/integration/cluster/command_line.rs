@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use hearth_client::endpoint::Endpoint;
-use hearth_testing::{Options, cli};
+use hearthdb_testkit::{Options, cli};
 use serde_json::{Value, json};
 use tokio::process::Command;
 

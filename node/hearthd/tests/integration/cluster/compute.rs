@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use hearth_testing::Options;
-use hearth_testing::cluster::options::local_program_lock_flag;
-use hearth_testing::http::{Outcome, Reply};
+use hearthdb_testkit::Options;
+use hearthdb_testkit::cluster::options::local_program_lock_flag;
+use hearthdb_testkit::http::{Outcome, Reply};
 use rustix::process::Signal;
 use tokio::task::JoinSet;
 

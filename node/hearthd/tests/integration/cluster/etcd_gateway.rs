@@ -6,13 +6,13 @@ use std::net::SocketAddr;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, TxnRequest, WatchRequest,
 };
-use hearth_etcd_api::{Code, Message, Status, path};
-use hearth_testing::etcd_requests::range;
-use hearth_testing::http::{Client, raw};
-use hearth_testing::seed;
+use hearthdb_etcd_api::{Code, Message, Status, path};
+use hearthdb_testkit::etcd_requests::range;
+use hearthdb_testkit::http::{Client, raw};
+use hearthdb_testkit::seed;
 use http::Request;
 use rand::RngExt;
 use rand::rngs::StdRng;

@@ -5,15 +5,15 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::{TryStreamExt, stream};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
     PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnRequestOp,
     TxnResponseOp,
 };
-use hearth_etcd_api::{Code, path};
-use hearth_testing::cluster::options::Options;
-use hearth_testing::etcd_requests::{delete_range, put_request, range, txn};
-use hearth_testing::http::encode;
+use hearthdb_etcd_api::{Code, path};
+use hearthdb_testkit::cluster::options::Options;
+use hearthdb_testkit::etcd_requests::{delete_range, put_request, range, txn};
+use hearthdb_testkit::http::encode;
 use serde_json::Value;
 
 use crate::fixture::{
@@ -204,7 +204,7 @@ async fn one_revision_deletes_any_number_of_keys() {
     cluster.spawn(0).unwrap();
     // The replay takes seconds of one thread's CPU time, which is minutes on a saturated machine.
     let read = async || clients[0].range(range("0", "a")).await;
-    let response = hearth_testing::wait::until(Duration::from_secs(300), "a read", read).await;
+    let response = hearthdb_testkit::wait::until(Duration::from_secs(300), "a read", read).await;
     assert_eq!(response.unwrap().count, 0);
 }
 

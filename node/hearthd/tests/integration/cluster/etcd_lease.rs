@@ -1,14 +1,14 @@
 //! The Lease service, and leases as seen through the HTTP API.
 
 use futures_util::stream;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, TxnRequestOp,
 };
-use hearth_etcd_api::{Client, Code, Status};
-use hearth_testing::Options;
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::etcd_requests::{put_request, range, txn};
+use hearthdb_etcd_api::{Client, Code, Status};
+use hearthdb_testkit::Options;
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::etcd_requests::{put_request, range, txn};
 
 use crate::fixture::{leader_and_followers, start_etcd, start_etcd_with, wait_until};
 

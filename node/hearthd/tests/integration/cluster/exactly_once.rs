@@ -14,8 +14,8 @@ use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
 use hearth_client::options::Options as ClientOptions;
-use hearth_testing::http::{Outcome, Write, raw};
-use hearth_testing::{Cluster, Options, seed};
+use hearthdb_testkit::http::{Outcome, Write, raw};
+use hearthdb_testkit::{Cluster, Options, seed};
 use rand::RngExt;
 use tokio::task::JoinSet;
 

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hearth_testing::cluster::options::STABLE_LEADER_FLAGS;
-use hearth_testing::http::Client;
-use hearth_testing::{Cluster, Node, Options, binary};
+use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::http::Client;
+use hearthdb_testkit::{Cluster, Node, Options, binary};
 use serde_json::{Value, json};
 
 use crate::fixture::next_event;

@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use hearth_client::client::Client;
 use hearth_client::indexes::IndexState;
 use hearth_client::store::{Index, Result, Table};
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{ImportRequest, KeyValue};
-use hearth_testing::etcd_requests::put_request;
-use hearth_testing::{Cluster, Options};
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{ImportRequest, KeyValue};
+use hearthdb_testkit::etcd_requests::put_request;
+use hearthdb_testkit::{Cluster, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{

@@ -1,7 +1,7 @@
 //! ETags, page cursors and idempotency keys from one node are valid on the others. The transcripts
 //! of the node cover each request on its own.
 
-use hearth_testing::Options;
+use hearthdb_testkit::Options;
 use serde_json::json;
 
 use crate::fixture::{assert_error, start_cluster};

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use hearth_testing::http::{Client, Reply};
-use hearth_testing::load::clients::Clients;
-use hearth_testing::sys::count_unread_connections;
-use hearth_testing::{Cluster, Options, seed, wait};
+use hearthdb_testkit::http::{Client, Reply};
+use hearthdb_testkit::load::clients::Clients;
+use hearthdb_testkit::sys::count_unread_connections;
+use hearthdb_testkit::{Cluster, Options, seed, wait};
 use rand::RngExt;
 use tokio::task::JoinSet;
 

@@ -4,7 +4,7 @@
 #[allow(dead_code, reason = "the test does not call the example's `main`")]
 mod example;
 
-use hearth_testing::Options;
+use hearthdb_testkit::Options;
 use tempfile::TempDir;
 
 use crate::fixture::{start_cluster, stop_all};

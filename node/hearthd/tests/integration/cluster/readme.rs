@@ -1,7 +1,7 @@
 //! The README's tours of the CLI, of Compose and of Prometheus. `.ci/run deployment` repeats the last
 //! two with Docker and Prometheus.
 
-use hearth_testing::{Cluster, Options};
+use hearthdb_testkit::{Cluster, Options};
 
 use crate::fixture::{
     assert_contains, hearth, other_nodes, put_eventually, start_cluster, wait_for, wait_until,

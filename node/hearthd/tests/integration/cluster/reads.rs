@@ -1,8 +1,8 @@
 //! Read consistency levels: linearizable, bounded staleness and local.
 
 use anyhow::Context;
-use hearth_testing::Options;
-use hearth_testing::http::Client;
+use hearthdb_testkit::Options;
+use hearthdb_testkit::http::Client;
 
 use crate::fixture::{
     assert_error, leader_and_followers, put_eventually, start_cluster, wait_until,

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use hearth_testing::Cluster;
-use hearth_testing::http::Client;
+use hearthdb_testkit::Cluster;
+use hearthdb_testkit::http::Client;
 use serde_json::{Value, json};
 
 use crate::fixture::{assert_contains, hearth, start_single_node, wait_until};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hearth_testing::Options;
-use hearth_testing::load::balanced::BalancedLoad;
+use hearthdb_testkit::Options;
+use hearthdb_testkit::load::balanced::BalancedLoad;
 
 use crate::fixture::start_cluster;
 

@@ -7,15 +7,15 @@ use futures_util::future::{join_all, try_join_all};
 use futures_util::{StreamExt, stream};
 use h2::SendStream;
 use h2::client::{ResponseFuture, SendRequest};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, RangeResponse, WatchCommand,
     WatchCreateRequest, WatchRequest,
 };
-use hearth_etcd_api::{Code, Message, path};
-use hearth_testing::cluster::Cluster;
-use hearth_testing::etcd_requests::{put_request, range};
-use hearth_testing::http::Client as HttpClient;
-use hearth_testing::network::Network;
+use hearthdb_etcd_api::{Code, Message, path};
+use hearthdb_testkit::cluster::Cluster;
+use hearthdb_testkit::etcd_requests::{put_request, range};
+use hearthdb_testkit::http::Client as HttpClient;
+use hearthdb_testkit::network::Network;
 use http::Request;
 use tokio::time::timeout;
 

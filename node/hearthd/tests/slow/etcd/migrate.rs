@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     EmptyRequest, ImportRequest, KeyValue, LeaseGrantRequest, LeaseKeepAliveRequest,
     LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, NameRequest, WatchCommand,
     WatchCreateRequest, WatchRequest,
 };
-use hearth_etcd_api::{Client, Code, path};
-use hearth_testing::etcd_requests::{delete_range, put_request, range};
-use hearth_testing::process::{Process, log_tail};
-use hearth_testing::{Cluster, Options, binary};
+use hearthdb_etcd_api::{Client, Code, path};
+use hearthdb_testkit::etcd_requests::{delete_range, put_request, range};
+use hearthdb_testkit::process::{Process, log_tail};
+use hearthdb_testkit::{Cluster, Options, binary};
 use rustix::process::Signal;
 
 use super::users::{change, enable_users, log_in};

@@ -6,17 +6,17 @@ use std::io::Write;
 use anyhow::ensure;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     AlarmAction, AlarmRequest, AuthenticateRequest, CompactionRequest, HealthCheckRequest,
     MemberListRequest, MoveLeaderRequest, PutRequest, ServingStatus, StatusRequest, StatusResponse,
     WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd_api::{Client, Code, Status, Streaming, path};
-use hearth_testing::cluster::Cluster;
-use hearth_testing::cluster::options::{Options, STABLE_LEADER_FLAGS};
-use hearth_testing::credentials;
-use hearth_testing::etcd_requests::{put_request, range};
-use hearth_testing::http::raw;
+use hearthdb_etcd_api::{Client, Code, Status, Streaming, path};
+use hearthdb_testkit::cluster::Cluster;
+use hearthdb_testkit::cluster::options::{Options, STABLE_LEADER_FLAGS};
+use hearthdb_testkit::credentials;
+use hearthdb_testkit::etcd_requests::{put_request, range};
+use hearthdb_testkit::http::raw;
 use http::Request;
 
 use crate::fixture::{

@@ -1,12 +1,12 @@
 //! Locks, membership changes, hashes and defragmentation. `.ci/checks/etcd services` compares them
 //! with etcd.
 
-use hearth_etcd_api::Code;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::Code;
+use hearthdb_etcd_api::proto::{
     CompactionRequest, EmptyRequest, HashKvRequest, LeaseGrantRequest, LeaseRevokeRequest,
     LockRequest, MemberAddRequest, MemberRequest, MemberUpdateRequest, UnlockRequest,
 };
-use hearth_testing::etcd_requests::{put_request, range};
+use hearthdb_testkit::etcd_requests::{put_request, range};
 
 use super::server::assert_fails;
 use crate::fixture::{start_etcd, value_file_bytes, wait_for, wait_until};

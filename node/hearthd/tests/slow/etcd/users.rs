@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     AuthenticateRequest, ChangePasswordRequest, EmptyRequest, EmptyResponse,
     GrantPermissionRequest, GrantRoleRequest, LeaseGrantRequest, LeaseRevokeRequest, LockRequest,
     NameRequest, Permission, PermissionType, PutRequest, RevokePermissionRequest, TxnRequestOp,
     UserAddRequest,
 };
-use hearth_etcd_api::{Client, Code, Message, Status, path};
-use hearth_testing::Options;
-use hearth_testing::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
-use hearth_testing::etcd_requests::{put_request, range, txn};
+use hearthdb_etcd_api::{Client, Code, Message, Status, path};
+use hearthdb_testkit::Options;
+use hearthdb_testkit::cluster::options::{NetworkMode, STABLE_LEADER_FLAGS};
+use hearthdb_testkit::etcd_requests::{put_request, range, txn};
 
 use super::server::{assert_fails, single_node, watch};
 use crate::fixture::{

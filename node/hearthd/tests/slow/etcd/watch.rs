@@ -1,13 +1,13 @@
 //! The Watch service.
 
 use futures_util::stream;
-use hearth_etcd_api::proto::{
+use hearthdb_etcd_api::proto::{
     CompactionRequest, EventType, FilterType, RangeRequest, TxnRequestOp, WatchCancelRequest,
     WatchCommand, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use hearth_etcd_api::{Client, Status, Streaming};
-use hearth_testing::cluster::options::Options;
-use hearth_testing::etcd_requests::{delete_range, put_request, txn};
+use hearthdb_etcd_api::{Client, Status, Streaming};
+use hearthdb_testkit::cluster::options::Options;
+use hearthdb_testkit::etcd_requests::{delete_range, put_request, txn};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -311,7 +311,7 @@ async fn progress_is_exact_under_writes_and_watches_resume_after_the_leader_is_k
     let check_progress = async {
         let mut progress = 0;
         for _ in 0..30 {
-            let read = clients[leader].range(hearth_testing::etcd_requests::range("k", ""));
+            let read = clients[leader].range(hearthdb_testkit::etcd_requests::range("k", ""));
             let read_revision = read.await.unwrap().header.unwrap().revision;
             stream.send(PROGRESS);
             progress = loop {
@@ -372,7 +372,7 @@ async fn only_quiet_watches_resume_from_before_an_automatic_compaction() {
     wait_until("a compaction", async || {
         put(client, ["other"], "").await;
         client
-            .range(RangeRequest { revision, ..hearth_testing::etcd_requests::range("other", "") })
+            .range(RangeRequest { revision, ..hearthdb_testkit::etcd_requests::range("other", "") })
             .await
             .is_err()
     })
@@ -384,7 +384,7 @@ async fn only_quiet_watches_resume_from_before_an_automatic_compaction() {
     assert!(cluster.terminate(0).await.unwrap().success());
     cluster.restart(0).await.unwrap();
     wait_for("a connection", async || {
-        client.range(hearth_testing::etcd_requests::range("other", "")).await
+        client.range(hearthdb_testkit::etcd_requests::range("other", "")).await
     })
     .await;
 

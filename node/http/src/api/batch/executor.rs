@@ -9,14 +9,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
-use hearth_api::batch::BatchOpResult;
-use hearth_node::request::buffers::Reservation;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{
+use hearthdb_api::batch::BatchOpResult;
+use hearthdb_raft::{
     Action, CommittedWrite, Expiry, IdempotencyKey, KeyRange, Op, Reply, SessionError, TXN_OPS_MAX,
     Txn, TxnOp, TxnResult,
 };
+use hearthdb_server::request::buffers::Reservation;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

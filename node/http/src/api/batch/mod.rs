@@ -18,12 +18,12 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use hearth_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
-use hearth_node::request::admission::Work;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
+use hearthdb_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
+use hearthdb_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
+use hearthdb_server::request::admission::Work;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;
 
 use crate::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
@@ -43,7 +43,7 @@ use crate::response::data_headers;
 #[cfg(test)]
 use {
     crate::api::txn::operation::Base64Text, crate::extract::write::WriteHeaders,
-    hearth_api::schema::TimeToLive,
+    hearthdb_api::schema::TimeToLive,
 };
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge,
@@ -335,7 +335,7 @@ impl BatchOperation {
             }
             Self::Age { name, age: JsonInteger(age), idempotency_key } => {
                 let name = path::validate_name(&format!("{field}: name"), name)?;
-                if age > hearth_raft::AGE_YEARS_MAX {
+                if age > hearthdb_raft::AGE_YEARS_MAX {
                     return Err(Problem::new(
                         Code::InvalidAge,
                         format!("{field}: age: {age} exceeds the maximum of 150"),

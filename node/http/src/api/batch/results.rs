@@ -1,8 +1,8 @@
 //! Builds the results of batch operations.
 
 use axum::http::StatusCode;
-use hearth_api::batch::BatchOpResult;
-use hearth_node::request::problem::{Code, Problem};
+use hearthdb_api::batch::BatchOpResult;
+use hearthdb_server::request::problem::{Code, Problem};
 
 pub(super) fn not_found() -> Problem {
     Problem::new(Code::KeyNotFound, "the key does not exist")

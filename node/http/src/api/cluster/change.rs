@@ -4,11 +4,11 @@
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_api::membership::{MemberRole, MemberSummary, Membership, MembershipChangeResponse};
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::{Parameters, invalid_parameter};
-use hearth_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, quorum};
+use hearthdb_api::membership::{MemberRole, MemberSummary, Membership, MembershipChangeResponse};
+use hearthdb_raft::{ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk, quorum};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::response::AuditObject;
 
@@ -65,7 +65,7 @@ fn change_response(change: String, mode: ChangeMode, outcome: ChangeOutcome) -> 
     (Extension(AuditObject(object)), Json(body)).into_response()
 }
 
-fn summarize_membership(leader: String, members: Vec<hearth_raft::MemberSummary>) -> Membership {
+fn summarize_membership(leader: String, members: Vec<hearthdb_raft::MemberSummary>) -> Membership {
     let voters = members.iter().filter(|member| member.is_voter);
     let reachable = voters.clone().filter(|member| member.is_reachable).count();
     let quorum = quorum(voters.count());
@@ -99,7 +99,7 @@ mod tests {
             (&[up, learner, learner], (1, 0)),
         ] {
             let members = (1..).zip(states).map(|(id, &(is_voter, is_reachable))| {
-                hearth_raft::MemberSummary { id, name: format!("n{id}"), is_voter, is_reachable }
+                hearthdb_raft::MemberSummary { id, name: format!("n{id}"), is_voter, is_reachable }
             });
             let summary = summarize_membership("n1".to_owned(), members.collect());
             assert_eq!((summary.quorum, summary.failures_left), expected, "{summary:?}");

@@ -2,10 +2,10 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use hearth_api::membership::NewLeader;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_raft::MemberChange;
+use hearthdb_api::membership::NewLeader;
+use hearthdb_raft::MemberChange;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::api::cluster::change::execute_change;
 use crate::extract::RequestHead;
@@ -13,7 +13,9 @@ use crate::extract::body::receive_json;
 use crate::openapi::errors;
 
 #[cfg(test)]
-use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
+use {
+    crate::api::cluster::change::ChangeQuery, hearthdb_api::membership::MembershipChangeResponse,
+};
 
 errors!(TransferErrors: InvalidParameter, InvalidBody, MemberNotFound, NoOpChange, InvalidChange,
     NotCaughtUp, MemberUnreachable, ChangeUnderway, LevelTooLow, BodyTooLarge, Overloaded, NoLeader,

@@ -4,12 +4,12 @@
 use axum::body::Body;
 use axum::http::Uri;
 use axum::response::Response;
-use hearth_api::membership::{NewAddress, NewMember, NewRole};
-use hearth_node::addresses::parse_address;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::percent_decode;
-use hearth_raft::{ChangeError, Member, MemberChange, MemberRole};
+use hearthdb_api::membership::{NewAddress, NewMember, NewRole};
+use hearthdb_raft::{ChangeError, Member, MemberChange, MemberRole};
+use hearthdb_server::addresses::parse_address;
+use hearthdb_server::connections::parameters::percent_decode;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::api::cluster::change::execute_change;
 use crate::extract::RequestHead;
@@ -17,7 +17,9 @@ use crate::extract::body::receive_json;
 use crate::openapi::errors;
 
 #[cfg(test)]
-use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
+use {
+    crate::api::cluster::change::ChangeQuery, hearthdb_api::membership::MembershipChangeResponse,
+};
 
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::http::Uri;
-use hearth_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
-use hearth_api::membership::MemberRole;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::reject_query;
-use hearth_raft::{MemberStatus, quorum};
+use hearthdb_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
+use hearthdb_api::membership::MemberRole;
+use hearthdb_raft::{MemberStatus, quorum};
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 
 use crate::api::{history, indexes};
 use crate::openapi::errors;
@@ -47,7 +47,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
     let store = node.store().await?;
     let ((observed, since), backup) =
         tokio::join!(node.cluster_state.observe(store), node.backups.cluster_status(store));
-    let hearth_raft::ClusterStatus {
+    let hearthdb_raft::ClusterStatus {
         node: local,
         feature_level: level,
         is_change_in_progress: is_changing,
@@ -110,7 +110,7 @@ fn to_member_json(
         id: status.id,
         name: status.member.name,
         role: role(status.is_voter),
-        wanted_role: role(status.member.role == hearth_raft::MemberRole::Voter),
+        wanted_role: role(status.member.role == hearthdb_raft::MemberRole::Voter),
         awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
         state: match report.map(|report| report.state.as_str()) {

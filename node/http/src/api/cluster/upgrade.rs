@@ -2,15 +2,17 @@
 
 use axum::http::Uri;
 use axum::response::Response;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_raft::MemberChange;
+use hearthdb_raft::MemberChange;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::api::cluster::change::execute_change;
 use crate::openapi::errors;
 
 #[cfg(test)]
-use {crate::api::cluster::change::ChangeQuery, hearth_api::membership::MembershipChangeResponse};
+use {
+    crate::api::cluster::change::ChangeQuery, hearthdb_api::membership::MembershipChangeResponse,
+};
 
 errors!(UpgradeErrors: InvalidParameter, NoOpChange, UnsafeChange, InvalidChange, MemberUnreachable,
     ChangeUnderway, LevelTooLow, NoLeader, NoQuorum, OutcomeUnknown);

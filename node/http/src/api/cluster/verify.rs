@@ -2,11 +2,11 @@
 
 use axum::Json;
 use axum::http::Uri;
-use hearth_api::verification::{FindingKind, MemberVerification, VerifyResponse};
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::reject_query;
-use hearth_raft::{Finding, Verification, VerifiedMember};
+use hearthdb_api::verification::{FindingKind, MemberVerification, VerifyResponse};
+use hearthdb_raft::{Finding, Verification, VerifiedMember};
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::Problem;
 
 use crate::openapi::errors;
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::Path;
 
-/// Maximum number of bytes reported from each of [`hearth_sys::DIAGNOSTIC_FILES`].
+/// Maximum number of bytes reported from each of [`hearthdb_sys::DIAGNOSTIC_FILES`].
 const FILE_BYTES_MAX: u64 = 16 * 1024;
 /// Maximum number of data directory entries to list.
 const FILES_MAX: usize = 1000;
@@ -15,7 +15,7 @@ const FILES_MAX: usize = 1000;
 pub(super) fn system_report() -> String {
     let cores = std::thread::available_parallelism().map_or(0, usize::from);
     let mut out = format!("cores: {cores}\n");
-    for path in hearth_sys::DIAGNOSTIC_FILES {
+    for path in hearthdb_sys::DIAGNOSTIC_FILES {
         let contents = read_truncated(path).unwrap_or_else(|error| format!("{error}\n"));
         // Writing to a string does not fail.
         let _ = write!(out, "\n== {path}\n{contents}");
@@ -45,7 +45,7 @@ pub(super) fn disk_report(data_dir: &Path) -> String {
         Err(error) => writeln!(out, "disk: {error}"),
     };
     let path = data_dir.canonicalize().unwrap_or_else(|_| data_dir.to_owned());
-    let mount = hearth_sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
+    let mount = hearthdb_sys::describe_mount(&path).unwrap_or_else(|error| error.to_string());
     let _ = writeln!(out, "mounted: {mount}");
     out.push_str("\n== files: bytes, path\n");
     let mut remaining = FILES_MAX;

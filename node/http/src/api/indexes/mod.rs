@@ -5,11 +5,11 @@ pub(crate) mod query;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearth_api::indexes::{self as api, IndexInfo, IndexList};
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::reject_query;
-use hearth_raft::{Action, IndexState, IndexStatus, KeyRange, Op, Reply, State, WriteContext};
+use hearthdb_api::indexes::{self as api, IndexInfo, IndexList};
+use hearthdb_raft::{Action, IndexState, IndexStatus, KeyRange, Op, Reply, State, WriteContext};
+use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::extract::path;
 use crate::openapi::errors;

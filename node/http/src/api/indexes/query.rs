@@ -5,11 +5,11 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use hearth_node::request::caller::{Caller, Consistency};
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters::Parameters;
-use hearth_raft::{Action, Reply, Txn, View};
+use hearthdb_raft::{Action, Reply, Txn, View};
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;
 
 use crate::api::list::{PAGE_PARAMETERS, parse_page, respond_with_page};
@@ -24,7 +24,7 @@ use crate::openapi::errors;
 #[cfg(test)]
 use {
     super::IndexPath, crate::api::txn::request::TxnCondition,
-    crate::extract::encoding::ValueEncoding, hearth_api::kv::KeyPage,
+    crate::extract::encoding::ValueEncoding, hearthdb_api::kv::KeyPage,
 };
 
 errors!(QueryErrors: InvalidName, InvalidParameter, InvalidBody, PreconditionFailed, BodyTooLarge,

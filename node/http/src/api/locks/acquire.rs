@@ -7,11 +7,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{
+use hearthdb_raft::{
     CommittedWrite, KeyRange, Op, RaftStore, Reply, WatchOutcome, WriteError, lock_entry_key,
 };
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 

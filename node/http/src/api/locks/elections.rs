@@ -11,13 +11,15 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
-use hearth_api::locks::ElectionLeader;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
-use hearth_node::server::parameters::Parameters;
-use hearth_raft::{KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix};
+use hearthdb_api::locks::ElectionLeader;
+use hearthdb_raft::{
+    KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix,
+};
+use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
 
 use crate::api::locks::request_lock;
 use crate::extract::body::{ReceivedBody, receive};
@@ -31,8 +33,8 @@ use crate::response::{
 use {
     crate::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery},
     crate::extract::write::WriteHeaders,
-    hearth_api::locks::AcquiredLock,
-    hearth_api::schema::{Binary, TimeToLive},
+    hearthdb_api::locks::AcquiredLock,
+    hearthdb_api::schema::{Binary, TimeToLive},
 };
 
 /// Delay before a browser reconnects a broken event stream.
@@ -187,7 +189,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }
 
-fn current_leader(view: &hearth_raft::State, name: &str) -> Option<ElectionLeader> {
+fn current_leader(view: &hearthdb_raft::State, name: &str) -> Option<ElectionLeader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
     Some(ElectionLeader { name: name.to_owned(), session: request.session, token, value })
@@ -235,7 +237,7 @@ impl LeaderStream {
     }
 
     /// Returns an event if the leader in `view` differs from the one that was sent last.
-    fn change_event(&mut self, view: &hearth_raft::State) -> Option<String> {
+    fn change_event(&mut self, view: &hearthdb_raft::State) -> Option<String> {
         let current = current_leader(view, &self.name);
         let preamble = match &self.last_sent {
             None => format!("retry: {RETRY_MS}\n: watching\n\n"),

@@ -19,11 +19,11 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
-use hearth_api::locks::{AcquiredLock, Contender, Lock, LockPage};
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Problem, RequestedWait};
-use hearth_node::server::parameters::{Parameters, invalid_parameter, reject_query};
-use hearth_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
+use hearthdb_api::locks::{AcquiredLock, Contender, Lock, LockPage};
+use hearthdb_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Problem, RequestedWait};
 
 use crate::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, lock_lost};
 use crate::extract::session::parse_id;
@@ -33,7 +33,7 @@ use crate::openapi::errors;
 use crate::response::{data_headers, json_string_bytes, take_page};
 
 #[cfg(test)]
-use {crate::extract::write::WriteHeaders, hearth_api::schema::TimeToLive};
+use {crate::extract::write::WriteHeaders, hearthdb_api::schema::TimeToLive};
 
 /// Maximum time that one request may wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(60 * 60);
@@ -249,7 +249,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();
-    if prefix.len() > hearth_raft::NAME_BYTES_MAX {
+    if prefix.len() > hearthdb_raft::NAME_BYTES_MAX {
         return Err(invalid_parameter(format!("prefix: {} bytes; the limit is 256", prefix.len())));
     }
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;

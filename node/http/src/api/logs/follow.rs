@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use hearth_monitoring::logs::recent::{LogPosition, LogSelection, timestamp};
-use hearth_node::request::node_state::NodeState;
+use hearthdb_monitoring::logs::recent::{LogPosition, LogSelection, timestamp};
+use hearthdb_server::request::node_state::NodeState;
 use serde::Serialize;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
@@ -239,7 +239,7 @@ impl<'a> Notice<'a> {
         Self {
             timestamp: now_timestamp(),
             level,
-            target: "hearth_node::logs",
+            target: "hearthdb_server::logs",
             node,
             message,
             unreachable: None,

@@ -16,9 +16,9 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use hearth_node::request::node_state::NodeState;
-use hearth_node::request::problem::Problem;
-use hearth_node::server::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
 
 use crate::api::logs::follow::{LogReader, StreamMode};
 use crate::api::logs::rpc::{Filter, Level};

@@ -3,7 +3,7 @@
 //! verbatim.
 
 use bytes::Bytes;
-use hearth_monitoring::logs::recent::{LogPosition, LogQuery, LogSelection, RecentLogs};
+use hearthdb_monitoring::logs::recent::{LogPosition, LogQuery, LogSelection, RecentLogs};
 use serde::{Deserialize, Serialize};
 
 /// The topic of log requests between members.

@@ -9,15 +9,15 @@ pub(crate) mod request;
 use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
-use hearth_api::txn::{KeyValue, TxnOpResult, TxnResponse};
-use hearth_node::audit::deleted_ranges;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::pacer::Cost;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{
+use hearthdb_api::txn::{KeyValue, TxnOpResult, TxnResponse};
+use hearthdb_raft::{
     Action, CACHED_READ_BYTES_MAX, KeyRange, Op, RaftStore, Reply, TXN_READ_BYTES_MAX, Txn,
     TxnError, TxnOp, TxnResult,
 };
+use hearthdb_server::audit::deleted_ranges;
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::exchange::AuditSlot;
 use crate::extract::body::{ReceivedBody, receive};

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 #[cfg(test)]
-use hearth_api::schema::TimeToLive;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::server::parameters;
-use hearth_raft::{AddOptions, Attachment, TxnOp, VALUE_BYTES_MAX};
+use hearthdb_api::schema::TimeToLive;
+use hearthdb_raft::{AddOptions, Attachment, TxnOp, VALUE_BYTES_MAX};
+use hearthdb_server::connections::parameters;
+use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;
 
 use super::range::validate_range;

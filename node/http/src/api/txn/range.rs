@@ -1,10 +1,10 @@
 //! The ranges of a transaction.
 
-use hearth_api::limits::TRANSACTION_DELETED_KEYS_MAX;
-use hearth_index::IndexDefinition;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_raft::{Condition, KeyRange, Predicate, Txn, TxnOp};
+use hearthdb_api::limits::TRANSACTION_DELETED_KEYS_MAX;
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{Condition, KeyRange, Predicate, Txn, TxnOp};
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;
 
 use crate::extract::body::{JsonInteger, invalid_body};

@@ -3,7 +3,7 @@
 //! A stream has no queue. It reads the store's history at the client's pace, and ends with an
 //! `overflow` event if unread events are compacted. The cost of a client is therefore bounded, and
 //! the events that it receives have no gaps. Streams are mostly idle, so they do not count as
-//! in-flight requests ([`admission`](hearth_node::request::admission)) and have their own limit,
+//! in-flight requests ([`admission`](hearthdb_server::request::admission)) and have their own limit,
 //! `watch.streams_max`.
 
 mod stream;
@@ -13,12 +13,12 @@ use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use hearth_api::headers::LAST_EVENT_ID;
-use hearth_node::request::caller::Caller;
-use hearth_node::request::problem::{Code, Problem};
-use hearth_node::request::streams::IsStream;
-use hearth_node::server::parameters::{Parameters, invalid_parameter};
-use hearth_raft::EventId;
+use hearthdb_api::headers::LAST_EVENT_ID;
+use hearthdb_raft::EventId;
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::request::caller::Caller;
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::streams::IsStream;
 
 use crate::api::watch::stream::{EventContents, EventStream};
 use crate::extract::RequestHead;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hearth_raft::{Action, Op, Policy, Principal, Rejection, Submitter, WriteContext};
+use hearthdb_raft::{Action, Op, Policy, Principal, Rejection, Submitter, WriteContext};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
-use hearth_raft::{Action, Binding, Grant, KeyRange, Policy, Principal};
+use hearthdb_raft::{Action, Binding, Grant, KeyRange, Policy, Principal};
 
 use crate::request::access::{Credential, Identity, unauthenticated};
 use crate::request::buffers::Requester;

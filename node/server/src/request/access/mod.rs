@@ -13,7 +13,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use hearth_raft::{Grant, PolicyFollower, Principal, Rejection};
+use hearthdb_raft::{Grant, PolicyFollower, Principal, Rejection};
 
 use crate::request::access::failures::FailureLimiter;
 use crate::request::buffers::Requester;

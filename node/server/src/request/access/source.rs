@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use hearth_raft::{Policy, PolicyFollower, RaftStore, View};
+use hearthdb_raft::{Policy, PolicyFollower, RaftStore, View};
 use tokio::sync::watch;
 use tokio::time::timeout;
 

@@ -28,9 +28,9 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use hearth_monitoring::metrics::counter;
-use hearth_raft::{KeyRange, Op};
-use hearth_store::backend::Progress;
+use hearthdb_monitoring::metrics::counter;
+use hearthdb_raft::{KeyRange, Op};
+use hearthdb_store::backend::Progress;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
 use tokio::runtime::Handle;
@@ -236,7 +236,7 @@ impl Driver {
         let speed = self.scheduler.queue.lock().next_speed();
         // A view from before the start of a transaction would not be linearizable for it.
         let requested = Instant::now();
-        let view = match hearth_raft::RaftStore::linearizable_view(store).await {
+        let view = match hearthdb_raft::RaftStore::linearizable_view(store).await {
             Ok(view) => view,
             Err(error) => {
                 self.scheduler.queue.lock().fail(requested, &error.into());

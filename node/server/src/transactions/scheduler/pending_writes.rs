@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearth_index::IndexDefinition;
-use hearth_raft::{Key, KeyRange, Op, State, TxnOp};
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{Key, KeyRange, Op, State, TxnOp};
 
 /// The write of a member.
 pub(super) enum Change {

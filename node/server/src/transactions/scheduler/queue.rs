@@ -3,7 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use hearth_raft::KeyRange;
+use hearthdb_raft::KeyRange;
 
 use crate::request::problem::{Code, Problem};
 use crate::transactions::scheduler::busy_keys::BusyKeys;

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use hearth_raft::{KeyRange, Op, View};
-use hearth_store::backend::Written;
+use hearthdb_raft::{KeyRange, Op, View};
+use hearthdb_store::backend::Written;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout};

@@ -11,7 +11,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearth_raft::{Key, KeyRange, RaftStore};
+use hearthdb_raft::{Key, KeyRange, RaftStore};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};

@@ -40,7 +40,7 @@
 //! **Log regression.** A process that is missing entries that its member had acknowledged to this
 //! node is rejected from then on, with [`HandshakeRejection::EmptyNode`] carrying the caller's own
 //! name. That rejection has no other use at the admission stage. The process records it and exits;
-//! see [`crate::store::background::refusal`].
+//! see [`crate::store::repair::refusal`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -50,11 +50,11 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hearth_monitoring::log_throttle::LogThrottle;
-use hearth_state::command::level::LEVEL_OLDEST;
-use hearth_state::types::id_codec::VoteV1;
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::StoredMembership;
+use hearthdb_monitoring::log_throttle::LogThrottle;
+use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::types::id_codec::VoteV1;
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::StoredMembership;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;

@@ -1,6 +1,6 @@
 //! Tests of peer admission, in particular when two processes claim to be the same member.
 
-use hearth_state::types::raft::{LogId, Membership};
+use hearthdb_state::types::raft::{LogId, Membership};
 
 use super::*;
 use crate::transport::handshake::message::{LocalIdentity, ProcessV1};

@@ -1,8 +1,8 @@
 //! Messages for nodes that are not members of the cluster.
 
 use bytes::Bytes;
-use hearth_state::command::key::Key;
-use hearth_state::types::membership_codec::MemberAddressV1;
+use hearthdb_state::command::key::Key;
+use hearthdb_state::types::membership_codec::MemberAddressV1;
 use serde::{Deserialize, Serialize};
 
 /// A bootstrap request from an empty node. See [`crate::membership::bootstrap`].
@@ -46,7 +46,7 @@ impl BootstrapResponseV1 {
     }
 }
 
-/// A node's reaction to an older cluster. See [`crate::store::background::superseded`].
+/// A node's reaction to an older cluster. See [`crate::store::repair::superseded`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum PrecedenceV1 {
     /// The node stops.

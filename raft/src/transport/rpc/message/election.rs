@@ -1,7 +1,7 @@
 //! Votes and leadership transfers, and their conversions to and from openraft's types.
 
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::raft::TypeConfig;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::raft::TypeConfig;
 use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! The results of the reads and writes that a follower forwards to the leader.
 
-use hearth_state::command::reply::Reply;
-use hearth_state::types::write_outcome::{CommittedWrite, ProposeError};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::types::write_outcome::{CommittedWrite, ProposeError};
 use serde::{Deserialize, Serialize};
 
 /// The field with which [`ProposeError::Unreadable`] is sent as [`WriteRejectionV1::Invalid`], which

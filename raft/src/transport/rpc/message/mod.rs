@@ -9,11 +9,11 @@ mod replication;
 mod report;
 
 use bytes::Bytes;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::join_message::{JoinRequest, JoinResponse};
-use hearth_state::types::member_change::{ChangeOutcome, ChangeRequest};
-use hearth_state::types::member_change_error::ChangeError;
-use hearth_state::types::membership_codec::StoredMembershipV2;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
+use hearthdb_state::types::member_change::{ChangeOutcome, ChangeRequest};
+use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::membership_codec::StoredMembershipV2;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::cluster_clock::ClockV1;

@@ -3,11 +3,11 @@
 use std::io;
 
 use bytes::Bytes;
-use hearth_state::codec::CodecError;
-use hearth_state::types::id_codec::{LogIdV1, VoteV1};
-use hearth_state::types::membership_codec::StoredMembershipV2;
-use hearth_state::types::payload_codec::{payload_from_parts, payload_parts};
-use hearth_state::types::raft::{Entry, SnapshotMeta, TypeConfig};
+use hearthdb_state::codec::CodecError;
+use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::membership_codec::StoredMembershipV2;
+use hearthdb_state::types::payload_codec::{payload_from_parts, payload_parts};
+use hearthdb_state::types::raft::{Entry, SnapshotMeta, TypeConfig};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use serde::{Deserialize, Serialize};
 

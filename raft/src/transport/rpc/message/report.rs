@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use hearth_state::types::id_codec::LogIdV1;
-use hearth_storage::hash_check::StateDigest;
+use hearthdb_state::types::id_codec::LogIdV1;
+use hearthdb_storage::hash_check::StateDigest;
 use serde::{Deserialize, Serialize};
 
 /// The connectivity report of a member. See [`crate::transport::peers::connectivity`].

@@ -4,22 +4,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use bytes::Bytes;
-use hearth_state::codec;
-use hearth_state::codec::CodecError;
-use hearth_state::command::Command;
-use hearth_state::command::batch::CommandBatch;
-use hearth_state::command::index::IndexViolation;
-use hearth_state::command::op::Op;
-use hearth_state::command::query::{KeyValue, RangeResult};
-use hearth_state::command::reply::{
+use hearthdb_state::codec;
+use hearthdb_state::codec::CodecError;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::batch::CommandBatch;
+use hearthdb_state::command::index::IndexViolation;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::query::{KeyValue, RangeResult};
+use hearthdb_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
-use hearth_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearth_state::types::member::{Member, MemberRole};
-use hearth_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
-use hearth_state::types::member_change_error::{ChangeError, Risk};
-use hearth_state::types::membership_codec::MemberAddressV1;
-use hearth_state::types::raft::{Entry, LogId, Membership, TypeConfig, Vote};
+use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
+use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
+use hearthdb_state::types::member_change_error::{ChangeError, Risk};
+use hearthdb_state::types::membership_codec::MemberAddressV1;
+use hearthdb_state::types::raft::{Entry, LogId, Membership, TypeConfig, Vote};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use rand::rngs::StdRng;

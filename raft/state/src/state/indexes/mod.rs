@@ -16,7 +16,7 @@ pub(super) mod writes;
 
 use std::sync::Arc;
 
-use hearth_index::IndexDefinition;
+use hearthdb_index::IndexDefinition;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;

@@ -1,6 +1,6 @@
 //! Reads the status and the rows of indexes.
 
-use hearth_index::IndexDefinition;
+use hearthdb_index::IndexDefinition;
 
 use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;

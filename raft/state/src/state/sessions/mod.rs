@@ -14,7 +14,7 @@
 //!   created revision identifies a session for all time.
 //!
 //! This module does not decide when sessions expire. The leader tracks keepalives and expires
-//! sessions independently of the cluster clock (`hearth_raft::store::sessions`).
+//! sessions independently of the cluster clock (`hearthdb_raft::store::sessions`).
 
 use std::num::NonZeroU64;
 

@@ -8,11 +8,11 @@ use std::io::BufRead;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hearth_state::command::op::KEY_BYTES_MAX;
-use hearth_state::command::reply::{Reply, TxnReply, TxnResult};
-use hearth_state::snapshot::items::{ItemSink, ItemV2};
-use hearth_state::state::idempotency_table::CachedResponse;
-use hearth_state::state::record::{Metadata, RecordV1, ValueV1};
+use hearthdb_state::command::op::KEY_BYTES_MAX;
+use hearthdb_state::command::reply::{Reply, TxnReply, TxnResult};
+use hearthdb_state::snapshot::items::{ItemSink, ItemV2};
+use hearthdb_state::state::idempotency_table::CachedResponse;
+use hearthdb_state::state::record::{Metadata, RecordV1, ValueV1};
 
 use super::*;
 use crate::checkpoint::base::{self, BaseWriter};
@@ -40,7 +40,7 @@ fn write_base(path: &Path, put_items: impl Fn(&mut dyn FnMut(ItemV2<'_>))) -> f6
     let throttle_control = ThrottleControl::default();
     throttle_control.disable();
     let mut writer = BaseWriter::create(path.to_owned(), &throttle_control).unwrap();
-    let encode = |item: &ItemV2<'_>| hearth_state::codec::encode_v2("item", item).unwrap();
+    let encode = |item: &ItemV2<'_>| hearthdb_state::codec::encode_v2("item", item).unwrap();
     let mut written = Vec::new();
     put_items(&mut |item| {
         writer.put(&item).unwrap();

@@ -1,7 +1,7 @@
 //! A checkpoint holds exactly the state, whatever changed since the previous one.
 
-use hearth_state::command::op::Op;
-use hearth_state::state::contents::State;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::state::contents::State;
 use proptest::collection::vec;
 use proptest::prelude::proptest;
 use rand::rngs::StdRng;
@@ -16,7 +16,7 @@ use crate::testing::seed::seed;
 /// several of them.
 fn use_small_sizes() {
     if cfg!(debug_assertions) {
-        hearth_state::simulation::start(seed());
+        hearthdb_state::simulation::start(seed());
     }
 }
 

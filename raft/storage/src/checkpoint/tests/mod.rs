@@ -6,12 +6,12 @@ mod snapshots;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-use hearth_state::command::op::Op;
-use hearth_state::snapshot::items::ItemKindV1;
-use hearth_state::state::record::Record;
-use hearth_state::storage_error::is_corruption;
-use hearth_state::value_log::ValueFileV1;
-use hearth_state::value_log::collection::Rewrite;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::snapshot::items::ItemKindV1;
+use hearthdb_state::state::record::Record;
+use hearthdb_state::storage_error::is_corruption;
+use hearthdb_state::value_log::ValueFileV1;
+use hearthdb_state::value_log::collection::Rewrite;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tempfile::TempDir;
@@ -353,7 +353,7 @@ fn refuses_older_manifest_untouched() {
     write(&journal::path(dir.path(), 1), b"HEARTHJ\x03");
     let before = read_files(dir.path());
     let error = open(dir.path()).err().unwrap().to_string();
-    assert!(error.contains(hearth_state::codec::MIGRATION_ADVICE), "{error}");
+    assert!(error.contains(hearthdb_state::codec::MIGRATION_ADVICE), "{error}");
     assert_eq!(read_files(dir.path()), before);
 }
 
@@ -610,8 +610,8 @@ fn listed_value_file_cannot_be_deleted() {
 
 #[test]
 fn manifest_names_its_cluster_from_level_10() {
-    use hearth_state::types::member::Member;
-    use hearth_state::types::raft::{Membership, StoredMembership};
+    use hearthdb_state::types::member::Member;
+    use hearthdb_state::types::raft::{Membership, StoredMembership};
 
     let (dir, mut checkpoints) = create();
     checkpoints.set_cluster_id(7);

@@ -1,8 +1,8 @@
 //! Tests of snapshot transfers between two checkpoint directories.
 
-use hearth_state::command::key::KeyRange;
-use hearth_state::command::level::LEVEL_LATEST;
-use hearth_state::mvcc::range::{RangeRequest, read_page};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::mvcc::range::{RangeRequest, read_page};
 
 use super::*;
 use crate::checkpoint::incoming::{FileMismatch, IncomingSnapshot, ReceivedSnapshot};

@@ -3,8 +3,8 @@
 use std::io;
 use std::path::Path;
 
-use hearth_state::codec::MIGRATION_ADVICE;
-use hearth_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_state::codec::MIGRATION_ADVICE;
+use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
 
 /// The reason why a data directory cannot be used. Every message is a single line that includes the
 /// remedy.

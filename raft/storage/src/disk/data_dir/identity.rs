@@ -3,11 +3,11 @@
 use std::io;
 use std::path::Path;
 
-use hearth_state::command::level::{LEVEL_7, LEVEL_LATEST};
-use hearth_state::fs;
-use hearth_state::storage_error::{corruption, is_corruption};
-use hearth_state::types::member::Member;
-use hearth_state::types::raft::StoredMembership;
+use hearthdb_state::command::level::{LEVEL_7, LEVEL_LATEST};
+use hearthdb_state::fs;
+use hearthdb_state::storage_error::{corruption, is_corruption};
+use hearthdb_state::types::member::Member;
+use hearthdb_state::types::raft::StoredMembership;
 use serde::{Deserialize, Serialize};
 
 use crate::disk::data_dir::error::DataDirError;
@@ -31,10 +31,10 @@ pub struct Identity {
     pub initial_members: Vec<(u64, Member)>,
     /// On the bootstrap node, the initial members that have not joined yet. On any other node, the
     /// node itself while it is invited but not yet participating. See
-    /// `hearth_raft::membership::bootstrap`.
+    /// `hearthdb_raft::membership::bootstrap`.
     pub pending_members: Vec<u64>,
     /// On the bootstrap node, the initial feature level of the cluster. On any other node, the
-    /// oldest level of the release with which it joined. See `hearth_raft::membership`.
+    /// oldest level of the release with which it joined. See `hearthdb_raft::membership`.
     pub feature_level: u16,
 }
 

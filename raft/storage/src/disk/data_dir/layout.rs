@@ -20,7 +20,7 @@ pub const QUARANTINE_FILE: &str = "quarantine";
 /// File that records a log regression or a copied directory, with the ID of the member that detected it.
 pub const REFUSAL_FILE: &str = "shortened";
 /// Marks a cluster that was bootstrapped by mistake; see
-/// `hearth_raft::store::background::superseded`.
+/// `hearthdb_raft::store::repair::superseded`.
 pub const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that overrides [`SUPERSEDED_FILE`]; see [`confirm_cluster`](super::confirm_cluster).
 pub const CONFIRMED_FILE: &str = "confirmed";

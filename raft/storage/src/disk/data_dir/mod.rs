@@ -33,8 +33,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_state::fs::{self, PinnedDir};
-use hearth_state::threads::blocking::blocking;
+use hearthdb_state::fs::{self, PinnedDir};
+use hearthdb_state::threads::blocking::blocking;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
@@ -272,7 +272,7 @@ impl DataDir {
 ///
 /// A killed process releases its lock and addresses only after its memory has been freed, which
 /// takes seconds with a large data set. The directory may still be in use when this returns, in
-/// which case `hearth_raft::store::RaftStore::open` fails.
+/// which case `hearthdb_raft::store::RaftStore::open` fails.
 pub async fn wait_for_data_dir(path: &Path, timeout: Duration) {
     // Without a lock file, the directory has never been used. `DataDir::open` reports any other
     // error.

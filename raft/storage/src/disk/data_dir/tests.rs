@@ -1,8 +1,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use hearth_state::command::level::{LEVEL_7, LEVEL_LATEST};
-use hearth_state::types::member::Member;
+use hearthdb_state::command::level::{LEVEL_7, LEVEL_LATEST};
+use hearthdb_state::types::member::Member;
 use tempfile::TempDir;
 
 use super::*;

@@ -10,8 +10,8 @@ use std::fs;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use hearth_state::command::Command;
-use hearth_state::command::op::Op;
+use hearthdb_state::command::Command;
+use hearthdb_state::command::op::Op;
 use openraft::EntryPayload;
 use openraft::type_config::TypeConfigExt;
 use rand::rngs::StdRng;

@@ -1,0 +1,370 @@
+//! Declares the application's indexes, and waits until the leader has built them.
+//!
+//! Only the application knows which fields its rows must have, so a node checks the stored rows
+//! *before* it starts a build. An index that is being built or is ready has therefore passed that
+//! check, and a restart can neither repeat the check nor evade it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use axum::BoxError;
+use hearthdb_raft::{
+    IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext, index_level,
+};
+use hearthdb_server::request::declared_indexes::is_ready;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::problem::Problem;
+use hearthdb_store::backend::{Declaration, Violations};
+use hearthdb_store::{Code, Error, Index, Store};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::{Instant, sleep};
+
+use crate::app::App;
+use crate::error::{NodeError, NodeErrorKind};
+
+/// The local state is polled at a growing interval, so that a short build hardly delays a start.
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// After a failure, the delay before the next attempt doubles, because that reads the whole table.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
+const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+impl App {
+    /// Declares an [`Index`], which has an example. The cluster builds it if it is new, and keeps it
+    /// until `hearth index drop`. A [setup](App::setup) can query the indexes that were declared
+    /// outside it, and can declare more.
+    ///
+    /// Until its indexes are built, a node votes and serves Hearth's API, but is not ready, and runs
+    /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
+    /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.
+    ///
+    /// The node does not start if `T` lacks one of the fields, `V` does not match them, or a new index
+    /// on a timestamp, a decimal or a float lacks its cast.
+    pub fn index<T: Serialize + DeserializeOwned, K, V: DeserializeOwned>(
+        mut self,
+        index: impl Into<Index<T, K, V>>,
+    ) -> Self {
+        self.indexes.push(index.into().declaration());
+        self
+    }
+
+    /// Fails if an index does not match its types.
+    pub(crate) fn check_indexes(&self) -> Result<(), NodeError> {
+        match self.indexes.iter().find_map(|index| index.as_ref().err()) {
+            Some(reason) => Err(refusal(reason.clone())),
+            None => Ok(()),
+        }
+    }
+
+    /// Registers the new indexes with `node` at once. The result waits until they are ready, and
+    /// leaves a task that keeps them declared. It fails if an index must not be created.
+    pub(crate) fn declare_indexes(
+        &self,
+        node: &Arc<NodeState>,
+        rows: Store,
+    ) -> impl Future<Output = Result<(), BoxError>> + use<> {
+        let new = self.indexes.iter().flatten().filter(|index| node.indexes.insert(index));
+        let indexes = Vec::from_iter(new.cloned().map(Build::new));
+        let mut builds = Builds { node: Arc::clone(node), rows, indexes };
+        async move {
+            if !builds.indexes.is_empty() && !builds.node.store.is_compute_only {
+                builds.wait().await.map_err(refusal)?;
+                tokio::spawn(builds.maintain());
+            }
+            Ok(())
+        }
+    }
+}
+
+fn refusal(reason: String) -> NodeError {
+    NodeError::new(NodeErrorKind::Application, anyhow!(reason))
+}
+
+/// Indexes that are declared together.
+struct Builds {
+    node: Arc<NodeState>,
+    /// Reads the rows that may violate an index.
+    rows: Store,
+    indexes: Vec<Build>,
+}
+
+impl Builds {
+    /// Waits until each is ready, unless the feature level is too low for it. That cannot be raised
+    /// before the rolling upgrade has finished, which waits for this node.
+    async fn wait(&mut self) -> Result<(), String> {
+        let mut interval = POLL_INTERVAL_MIN;
+        loop {
+            if let Some(store) = self.node.store.get() {
+                // A program that must be corrected should leave no new index behind.
+                for index in &mut self.indexes {
+                    index.check_cast(store).await?;
+                }
+                for index in &mut self.indexes {
+                    index.advance(&self.node, &self.rows, store).await;
+                }
+                let failure = self.indexes.iter().find_map(|index| index.failure.clone());
+                *self.node.indexes.failure.lock() = failure;
+                let view = store.unchecked_view();
+                if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
+                    self.indexes.iter().for_each(|index| index.warn_if_deferred(&view));
+                    return Ok(());
+                }
+            }
+            sleep(interval).await;
+            interval = (interval + interval / 8).min(POLL_INTERVAL_MAX);
+        }
+    }
+
+    /// Declares them after an upgrade or a drop. The node stays ready, or else all would stop serving.
+    async fn maintain(mut self) {
+        while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
+            for index in &mut self.indexes {
+                index.advance(&self.node, &self.rows, store).await;
+            }
+            sleep(POLL_INTERVAL_MAX).await;
+        }
+    }
+}
+
+/// The checks that precede the first declaration of an index, in their order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    Cast,
+    Rows,
+    Passed,
+}
+
+/// The reason why an index has not advanced.
+enum BuildError {
+    /// The cluster is not available, which is logged elsewhere.
+    Outage,
+    /// The cause with its remedy, and the rows that it refers to.
+    Failure(String, Violations),
+}
+
+impl From<Error> for BuildError {
+    fn from(error: Error) -> Self {
+        match error.code() {
+            Code::NoLeader | Code::OutcomeUnknown | Code::Overloaded => Self::Outage,
+            _ => Self::Failure(error.full_detail().to_owned(), Violations::default()),
+        }
+    }
+}
+
+impl From<Problem> for BuildError {
+    fn from(problem: Problem) -> Self {
+        Error::from(problem).into()
+    }
+}
+
+/// The retry and logging state of one declared index.
+struct Build {
+    declaration: Declaration,
+    next_check: Check,
+    /// The time before which a failure is not retried.
+    retry_at: Instant,
+    retry_delay: Duration,
+    /// Whether this node has started a build since the last failure that it reported.
+    has_started: bool,
+    /// Set while the index is being built.
+    progress_logged_at: Option<Instant>,
+    failure: Option<String>,
+    /// Whether the ready index was last seen to lack rows.
+    lacks_rows: bool,
+}
+
+impl Build {
+    fn new(declaration: Declaration) -> Self {
+        Self {
+            declaration,
+            next_check: Check::Cast,
+            retry_at: Instant::now(),
+            retry_delay: RETRY_DELAY_MIN,
+            has_started: false,
+            progress_logged_at: None,
+            failure: None,
+            lacks_rows: false,
+        }
+    }
+
+    fn name(&self) -> &str {
+        self.declaration.definition.name()
+    }
+
+    /// Returns `None` if the index does not exist, or is being dropped.
+    fn status(&self, view: &State) -> Option<IndexStatus> {
+        view.index_status(self.name()).filter(|status| status.state != IndexState::Dropping)
+    }
+
+    fn is_deferred(&self, view: &State) -> bool {
+        view.feature_level() < index_level(self.name())
+    }
+
+    fn lets_node_start(&self, view: &State) -> bool {
+        self.next_check == Check::Passed
+            && (is_ready(view, &self.declaration.definition) || self.is_deferred(view))
+    }
+
+    fn warn_if_deferred(&self, view: &State) {
+        if self.is_deferred(view) {
+            tracing::warn!(
+                index = self.name(),
+                "the index requires feature level {}. Its queries, and puts to its table if it is \
+                 unique, fail until you run hearth cluster upgrade --commit",
+                index_level(self.name())
+            );
+        }
+    }
+
+    /// Fails if the index is new, and lacks a cast. For one in the local state, this needs no quorum.
+    async fn check_cast(&mut self, store: &RaftStore) -> Result<(), String> {
+        if self.next_check != Check::Cast {
+            return Ok(());
+        }
+        let mut exists = self.status(&store.unchecked_view()).is_some();
+        if !exists {
+            // The local state of a node may be older than that of its cluster. An outage is logged
+            // elsewhere.
+            let Ok(view) = store.linearizable_view().await else { return Ok(()) };
+            exists = self.status(&view).is_some();
+        }
+        match &self.declaration.missing_cast {
+            Some(error) if exists => tracing::warn!(
+                "{error}. Until then, queries can return the wrong rows. If the cluster is being \
+                 upgraded, first run hearth cluster upgrade --commit"
+            ),
+            Some(error) => return Err(error.clone()),
+            None => {}
+        }
+        self.next_check = if exists { Check::Passed } else { Check::Rows };
+        Ok(())
+    }
+
+    /// Takes the next step towards a ready index, and logs the progress.
+    async fn advance(&mut self, node: &NodeState, rows: &Store, store: &RaftStore) {
+        let status = self.status(&store.unchecked_view());
+        let started = Instant::now();
+        let result = match status {
+            _ if self.next_check == Check::Cast => return,
+            Some(status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. }) => {
+                self.report(&status);
+                Ok(())
+            }
+            _ if started < self.retry_at => return,
+            Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
+                self.build(rows, store, Some(reason)).await
+            }
+            _ => self.build(rows, store, None).await,
+        };
+        let violations = match result {
+            Ok(()) => {
+                self.next_check = Check::Passed;
+                self.failure = None;
+                Violations::default()
+            }
+            Err(BuildError::Outage) => return,
+            Err(BuildError::Failure(cause, violations)) => {
+                self.fail(&cause, &violations.examples, started.elapsed());
+                violations
+            }
+        };
+        node.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
+    }
+
+    /// Starts a build, once no row violates the index. `failure` is the reason why the last one failed.
+    async fn build(
+        &mut self,
+        rows: &Store,
+        store: &RaftStore,
+        failure: Option<String>,
+    ) -> Result<(), BuildError> {
+        let is_deferred = self.is_deferred(&store.unchecked_view());
+        if is_deferred && self.next_check == Check::Passed {
+            return Ok(());
+        }
+        let violations = rows.violating_rows(&self.declaration).await?;
+        if violations.rows > 0 {
+            return Err(BuildError::Failure(describe(&violations), violations));
+        }
+        // The cause is not in the rows, so the build must not restart without a delay.
+        if let Some(reason) = failure.filter(|_| self.has_started) {
+            return Err(BuildError::Failure(reason, Violations::default()));
+        }
+        if !is_deferred {
+            self.start(store).await?;
+            tracing::info!(index = self.name(), "declared an index");
+        }
+        Ok(())
+    }
+
+    async fn start(&mut self, store: &RaftStore) -> Result<(), Problem> {
+        let op = Op::CreateIndex { name: self.name().to_owned() };
+        let submitter = Submitter::new(Principal::Node, &op);
+        store.write_with_context(&WriteContext { submitter, ..Default::default() }, &op).await?;
+        // Until this node has applied the declaration, it would report an earlier failure.
+        store.linearizable_view().await?;
+        self.has_started = true;
+        Ok(())
+    }
+
+    /// Logs the progress of a build, and the rows that a ready index lacks.
+    fn report(&mut self, status: &IndexStatus) {
+        let index = status.definition.name();
+        let IndexStatus { rows, rows_done, entries, .. } = *status;
+        if status.state == IndexState::Building {
+            if self.progress_logged_at.is_none_or(|at| at.elapsed() >= PROGRESS_LOG_INTERVAL) {
+                tracing::info!(index, rows_done, rows, "building an index");
+                self.progress_logged_at = Some(Instant::now());
+            }
+            return;
+        }
+        self.retry_delay = RETRY_DELAY_MIN;
+        if self.progress_logged_at.take().is_some() {
+            tracing::info!(index, entries, "the index is ready");
+        }
+        let missing = self.declaration.missing_entries(rows, entries);
+        if missing > 0 && !self.lacks_rows {
+            tracing::warn!(
+                index,
+                missing,
+                rows,
+                "rows are missing from the index, because their JSON lacks its first field. Check the \
+                 field's stored name, and rewrite those rows"
+            );
+        }
+        self.lacks_rows = missing > 0;
+    }
+
+    /// Logs a failure if it is new, and delays the next attempt by at least the time of this one.
+    fn fail(&mut self, cause: &str, examples: &[String], attempt_time: Duration) {
+        let index = self.name();
+        let summary = format!("the index {index} cannot be built: {cause}");
+        let failure = examples.iter().fold(summary.clone(), |text, line| text + "\n" + line);
+        if self.failure.as_ref() != Some(&failure) {
+            tracing::error!("{summary}");
+            // One message would be truncated.
+            examples.iter().for_each(|example| tracing::error!(index, "{example}"));
+        }
+        self.failure = Some(failure);
+        self.has_started = false;
+        self.retry_at = Instant::now() + self.retry_delay.max(attempt_time);
+        self.retry_delay = (2 * self.retry_delay).min(RETRY_DELAY_MAX);
+    }
+}
+
+fn describe(violations: &Violations) -> String {
+    let rows = violations.rows;
+    let listed = violations.examples.len();
+    let mut cause = format!(
+        "stored rows violate it ({rows} in all, {listed} listed below). Change or delete them, and \
+         this node continues"
+    );
+    if violations.has_missing_field {
+        cause += ". An index sees only the stored JSON, and no alias or default. Keep the stored name \
+                  of a renamed field, and rewrite the table to store a default";
+    }
+    cause
+}

@@ -1,0 +1,111 @@
+//! Run your own [axum] handlers on every node of a cluster that has a replicated key-value store.
+//! There is no external database: your program is the node.
+//!
+//! ```no_run
+//! use axum::{Router, extract::Path, routing::post};
+//! use hearth::{App, Result, Store, Table};
+//!
+//! const VISITS: Table<i64> = Table::new("visits/");
+//!
+//! fn main() -> std::process::ExitCode {
+//!     let router = Router::new().route("/visit/{page}", post(visit));
+//!     App::new("visits", "1.0.0").serve(router).main()
+//! }
+//!
+//! async fn visit(store: Store, Path(page): Path<String>) -> Result<String> {
+//!     Ok(store.add(VISITS.key(page), 1).await?.to_string())
+//! }
+//! ```
+//!
+//! `cargo run -- dev` starts three nodes of this program. `--help` lists its settings and
+//! subcommands, and it works with the `hearth` CLI, Prometheus and the deployment files. The tutorial
+//! is `docs/build-an-application.md` in the repository. The package is called `hearthdb`.
+//!
+//! | To | Use |
+//! |---|---|
+//! | serve a router, add jobs, and run | [`App`] |
+//! | require the cluster's credentials | [`Role`], [`Principal`] |
+//! | read, write and watch | [`Store`], [`Table`], [`Id`] |
+//! | read and write several keys together | [`Store::transact`], [`Transaction`] |
+//! | apply a repeated request only once | [`Once`] |
+//! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
+//! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
+//! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
+//! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
+//! | test on three nodes | [`testing::Cluster`] |
+//!
+//! # Features
+//! | Feature | Adds |
+//! |---|---|
+//! | `console` (default) | the web console, on `http_listen` |
+//! | `completions` | the subcommands `completions` and `man` |
+//! | `etcd` | the etcd v3 API |
+//! | `otlp` | the export of traces |
+//! | `s3` | backups in S3 |
+//!
+//! # Guarantees
+//! - No code of the application runs on the threads of consensus, or in the state machine. A handler
+//!   that panics gets a 500. One that blocks causes no election, but can delay the other handlers and
+//!   the jobs. Use `spawn_blocking`.
+//! - Only [`App::main`] changes the process. No code chooses an allocator.
+//! - The router has its own address, `app.listen`. Hearth's API, which can read and write every key,
+//!   is on `http_listen`. Both are loopback addresses by default.
+
+#![warn(missing_debug_implementations)]
+
+mod app;
+mod backups;
+mod command_line;
+mod config;
+mod context;
+mod dev;
+mod embedded;
+mod error;
+mod indexes;
+mod node;
+#[cfg(feature = "otlp")]
+mod otlp;
+mod process;
+mod reaper;
+mod recovery;
+pub mod settings;
+mod singleton;
+pub mod testing;
+#[doc(hidden)]
+pub mod unstable;
+mod watchdog;
+mod worker;
+
+pub use app::App;
+pub use axum::BoxError;
+pub use config::builder::Config;
+pub use context::Context;
+pub use dev::DevCluster;
+pub use embedded::Node;
+pub use error::{NodeError, NodeErrorKind};
+pub use hearthdb_http::application::{
+    Once, OnceHandle, Principal, RequestId, RequireRole, Role, label_route,
+};
+pub use hearthdb_store::{
+    Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
+    NamePrefix, Outcome, Queue, Result, Store, Table, ToName, Transaction,
+};
+pub use worker::job::Job;
+pub use {axum, clap, prometheus};
+
+/// The requests that a [`Store`] returns, with their options.
+pub mod request {
+    pub use hearthdb_store::{
+        Add, ByName, ByValue, Delete, Enqueue, Get, List, Put, Selection, TransactionPut, Watch,
+    };
+}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../README.md")]
+#[doc = include_str!("../../../docs/build-an-application.md")]
+#[doc = include_str!("../../../docs/concepts/transactions.md")]
+#[doc = include_str!("../../../docs/coming-from-sql.md")]
+#[doc = include_str!("../../../docs/concepts/exactly-once.md")]
+#[doc = include_str!("../../../docs/concepts/queues.md")]
+#[doc = include_str!("../../../docs/concepts/indexes.md")]
+struct Guides;

@@ -1,0 +1,194 @@
+//! The life cycle of the application within a node: its setup, its listener and its shutdown hooks.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow, ensure};
+use axum::{BoxError, Router};
+use hearthdb_http::{application, router};
+use hearthdb_monitoring::metrics::gauge;
+use hearthdb_raft::{NAME_BYTES_MAX, QUEUE_PREFIX};
+use hearthdb_server::connections::listener::{self, ConnectionLimit};
+use hearthdb_server::connections::{Server, Service, bind};
+use hearthdb_server::limits::RequestLimits;
+use hearthdb_server::request::application_health::ApplicationState;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::security::Security;
+use hearthdb_store::Store;
+use tokio::net::TcpSocket;
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+use crate::app::{App, ShutdownHook};
+use crate::config::options::NodeOptions;
+use crate::config::program::ApplicationSettings;
+use crate::context::Context;
+use crate::error::{NodeError, NodeErrorKind};
+use crate::singleton::Singleton;
+use crate::worker::Worker;
+
+/// The parts of an application that a node runs.
+#[derive(Default)]
+pub(crate) struct Application {
+    /// The socket of `app.listen`, until it listens.
+    pub(crate) socket: Option<TcpSocket>,
+    /// The router for `http_listen`, if the application has a single address.
+    pub(crate) shared_router: Option<Arc<OnceLock<Router>>>,
+    /// The setup, while it runs.
+    pub(crate) setup: JoinSet<Result<App, BoxError>>,
+    /// The jobs that have not been started.
+    pub(crate) singletons: Vec<Singleton>,
+    pub(crate) workers: Vec<Worker>,
+    pub(crate) shutdown_hooks: Vec<ShutdownHook>,
+}
+
+impl Application {
+    pub(crate) async fn bind(app: &App, options: &NodeOptions) -> anyhow::Result<Self> {
+        let socket = match &options.app.listen {
+            Some(address) => Some(bind::reserve("app.listen", address).await?),
+            None => None,
+        };
+        let shared_router = (app.program.has_router && socket.is_none()).then(Arc::default);
+        Ok(Self { socket, shared_router, ..Self::default() })
+    }
+
+    /// Starts the indexes and the setup of `app`. If it has neither, it is complete, and is returned.
+    pub(crate) fn start_setup(
+        &mut self,
+        mut app: App,
+        settings: ApplicationSettings,
+        state: &Arc<NodeState>,
+        context: Context,
+    ) -> Option<App> {
+        app.dev = None;
+        if app.setup.is_none() && app.indexes.is_empty() {
+            return Some(app);
+        }
+        state.is_setting_up.store(true, Ordering::Relaxed);
+        // These run even if the setup does not finish.
+        self.shutdown_hooks.append(&mut app.shutdown_hooks);
+        let indexes = app.declare_indexes(state, context.store());
+        let node = Arc::clone(state);
+        let complete = async move {
+            indexes.await?;
+            if let Some(setup) = app.setup.take() {
+                app = setup(app, settings, context.clone()).await?;
+                app.check_indexes()?;
+                app.declare_indexes(&node, context.store()).await?;
+            }
+            Ok(app)
+        };
+        self.setup.spawn_on(complete, &state.application_runtime);
+        None
+    }
+
+    /// Validates a complete application, and serves its router until `stopped` becomes true. Returns
+    /// the task of its listener, if it has one.
+    pub(crate) async fn serve(
+        &mut self,
+        mut app: App,
+        state: &Arc<NodeState>,
+        context: &Context,
+        options: &NodeOptions,
+        security: &Security,
+        stopped: watch::Receiver<bool>,
+    ) -> anyhow::Result<Option<JoinHandle<()>>> {
+        self.shutdown_hooks.append(&mut app.shutdown_hooks);
+        ensure!(
+            app.setup.is_none()
+                && app.dev.is_none()
+                && app.program.has_listener() == self.socket.is_some(),
+            "App::setup, App::dev and App::single_address must not be called within a setup"
+        );
+        check_singletons(&app.singletons)?;
+        self.singletons = app.singletons;
+        self.workers = Worker::prepare(app.workers, &state.registry, options.shutdown_timeout)?;
+        let locks = self.singletons.iter().map(|singleton| singleton.lock.clone());
+        state.jobs.declare(locks.chain(self.workers.iter().map(Worker::lock)).collect());
+        if let Some(json) = app.openapi {
+            serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
+            state.application_openapi.get_or_init(|| json);
+        }
+        let router = {
+            // This builds the application's layers, which may spawn tasks.
+            let _runtime = state.application_runtime.enter();
+            application::layer(app.router.unwrap_or_default())
+        };
+        if let Some(shared) = &self.shared_router {
+            router::check_conflicts(&router).await?;
+            shared.get_or_init(|| router.clone());
+        }
+        let Some(socket) = self.socket.take() else { return Ok(None) };
+        let _runtime = state.application_runtime.enter();
+        let address = socket.local_addr()?;
+        let listener = bind::listen(socket)
+            .with_context(|| format!("app.listen {address}"))
+            .map_err(|error| NodeError::new(NodeErrorKind::Bind, error))?;
+        let server = Server::new(
+            Arc::clone(state),
+            Arc::clone(&context.scheduler),
+            RequestLimits { idle_timeout: options.app.idle_timeout, ..options.request_limits },
+            options.trust.clone(),
+            security.application_https.clone(),
+            address.ip(),
+            Service {
+                router,
+                state: Default::default(),
+                serves_grpc: false,
+                is_long_poll: |_| false,
+            },
+        );
+        let help = "Number of open connections to app.listen. Limited by app.connections_max.";
+        let connections = gauge(&state.registry, "hearth_app_connections", help)?;
+        let server = server.for_application(options.app.extra_streams_max, connections);
+        tracing::info!(%address, "the application is listening");
+        let limit = ConnectionLimit::new(options.app.connections_max);
+        Ok(Some(listener::spawn(listener, server, limit, stopped)))
+    }
+
+    /// Gives up an application whose setup has failed. The store keeps running, because the remedy may
+    /// be to correct its data.
+    pub(crate) fn abandon(&mut self, state: &NodeState, http: SocketAddr, error: &NodeError) {
+        tracing::error!(
+            "{error}. This node keeps voting, and serves Hearth's API on {http}, but is not ready. \
+             Correct the cause, and restart it"
+        );
+        self.socket = None;
+        self.singletons.clear();
+        self.workers.clear();
+        state.application_health.set_state(ApplicationState::SetupFailed);
+    }
+
+    /// Runs the shutdown hooks, for at most `timeout` together.
+    pub(crate) async fn shut_down(self, state: &NodeState, store: Store, timeout: Duration) {
+        let hooks = async {
+            for hook in self.shutdown_hooks {
+                let task = state.application_runtime.spawn(hook(store.clone()));
+                if let Err(error) = task.await.unwrap_or_else(|panic| Err(panic.into())) {
+                    tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));
+                }
+            }
+        };
+        if tokio::time::timeout(timeout, hooks).await.is_err() {
+            tracing::error!(?timeout, "a shutdown hook did not finish. Raise shutdown_timeout");
+        }
+    }
+}
+
+fn check_singletons(singletons: &[Singleton]) -> anyhow::Result<()> {
+    for (index, Singleton { lock, .. }) in singletons.iter().enumerate() {
+        let is_unique = singletons[..index].iter().all(|other| other.lock != *lock);
+        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
+        ensure!(
+            !lock.starts_with(QUEUE_PREFIX),
+            "the name {lock:?} is reserved for a queue. Rename the singleton"
+        );
+        ensure!(
+            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
+            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
+        );
+    }
+    Ok(())
+}

@@ -1,0 +1,380 @@
+//! Node lifecycle: bind, serve, open the store, run, shut down.
+//!
+//! **Invariant.** Nothing is written to the data directory until the configuration is valid, the
+//! ports are bound and the directory is known to belong to this node.
+
+pub(crate) mod check;
+mod compute_only;
+mod hosting;
+mod listeners;
+pub(crate) mod quorum_guard;
+mod store;
+
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use anyhow::anyhow;
+use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hearthdb_http::routes;
+use hearthdb_monitoring::logs::recent::RecentLogs;
+use hearthdb_monitoring::registry;
+use hearthdb_raft::{CloseError, RaftStore, stored_name};
+use hearthdb_server::request::access::AccessControl;
+use hearthdb_server::request::application_health::ApplicationState;
+use hearthdb_server::request::backups::BackupTracker;
+use hearthdb_server::request::cluster_state;
+use hearthdb_server::request::diagnostics::Diagnostics;
+use hearthdb_server::request::node_state::{Hosting, NodeState, Telemetry, Timeouts};
+use hearthdb_server::request::streams::Streams;
+use hearthdb_server::security::{Security, SecurityMetrics};
+use prometheus::{IntGauge, Opts, Registry};
+use sd_notify::NotifyState;
+use tokio::net::TcpListener;
+use tokio::runtime::Handle;
+use tokio::signal::unix::Signal;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use crate::app::App;
+use crate::backups::location::BackupDirectory;
+use crate::backups::{self, BackupMetrics};
+use crate::config::options::NodeOptions;
+use crate::context::Context;
+use crate::error::{NodeError, NodeErrorKind as Kind};
+use crate::node::hosting::Application;
+use crate::node::listeners::{bind_listeners, serve_clients};
+use crate::node::store::{open_store, publish_store};
+use crate::singleton::JobHost;
+use crate::{config, watchdog};
+
+/// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
+/// that work finishing.
+pub(crate) const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The resources that the host process provides to a node.
+pub(crate) struct Host {
+    /// The runtime for the application's code.
+    pub(crate) application: Handle,
+    pub(crate) registry: Registry,
+    pub(crate) recent_logs: Arc<RecentLogs>,
+    /// Requests to reload the credentials.
+    pub(crate) hangup: Option<Signal>,
+    /// Reports the node's state to its supervisor.
+    pub(crate) notify: fn(&[NotifyState<'_>]),
+}
+
+/// Returns the registry of a node, with the metrics of the process.
+pub(crate) fn new_registry(options: &NodeOptions) -> prometheus::Result<Registry> {
+    let registry = registry::registry(env!("CARGO_PKG_VERSION"), &options.name)?;
+    if let Some(hearthdb_raft::Application { name, version, .. }) = &options.store.application {
+        let help = "Always 1. The labels are the name and the version of this node's application.";
+        let info = Opts::new("hearth_application_info", help).const_label("name", name);
+        let info = IntGauge::with_opts(info.const_label("version", version))?;
+        info.set(1);
+        registry.register(Box::new(info))?;
+    }
+    Ok(registry)
+}
+
+/// A node that serves requests, which wait until its store is open.
+pub(crate) struct Serving {
+    pub(crate) state: Arc<NodeState>,
+    pub(crate) context: Context,
+    pub(crate) http_address: SocketAddr,
+    /// The address of the application's router.
+    pub(crate) app_address: SocketAddr,
+    /// Set if the application's setup fails, which the node outlives.
+    pub(crate) setup_failure: Arc<OnceLock<NodeError>>,
+    /// The version of the application.
+    version: &'static str,
+    options: NodeOptions,
+    security: Arc<Security>,
+    /// `None` on a compute-only node.
+    peer_listener: Option<TcpListener>,
+    application: Application,
+    backups: Option<(BackupDirectory, BackupMetrics)>,
+    backup_task: Option<JoinHandle<()>>,
+    /// Tells `tasks` to finish.
+    stop: watch::Sender<bool>,
+    tasks: Vec<JoinHandle<()>>,
+    notify: fn(&[NotifyState<'_>]),
+}
+
+/// Binds the ports, starts the setup of the application, and starts serving.
+///
+/// # Errors
+/// Returns a one-line error that names the setting to change.
+pub(crate) async fn serve(
+    mut app: App,
+    mut options: NodeOptions,
+    mut host: Host,
+) -> anyhow::Result<Serving> {
+    if options.is_store_only {
+        app = App::new(app.program.name, app.program.version);
+    }
+    app.check_indexes()?;
+    for warning in options.warnings() {
+        tracing::warn!("{warning}");
+    }
+    config::metrics::register_limit_metrics(&options, &host.registry)?;
+    let security = Security::load(&options.security)
+        .map(Arc::new)
+        .map_err(|error| NodeError::new(Kind::Config, error))?;
+    let security_metrics = SecurityMetrics::register(&host.registry)?;
+    let backups =
+        check::backup_directory(&options).map_err(|error| NodeError::new(Kind::Config, error))?;
+
+    let (client_listeners, peer_listener) =
+        bind_listeners(&options).await.map_err(|error| NodeError::new(Kind::Bind, error))?;
+    let http_address = client_listeners.http.local_addr()?;
+    let mut application = Application::bind(&app, &options)
+        .await
+        .map_err(|error| NodeError::new(Kind::Bind, error))?;
+    let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
+    let state = new_state(&options, &security, &host)?;
+    let context = Context::new(&state)?;
+    if options.is_store_only {
+        tracing::warn!(
+            "store_only is set, so this node runs no setup, routes or jobs, and is not ready"
+        );
+        state.application_health.set_state(ApplicationState::StoreOnly);
+    } else if app.program.has_router || !app.singletons.is_empty() || !app.workers.is_empty() {
+        tokio::spawn(watchdog::run(Arc::clone(&state)));
+    }
+    // Alerts take the youngest backup of any node, so one without a store must report none.
+    let registry = if options.is_compute_only { &Registry::new() } else { &host.registry };
+    let backups = backups.zip(Some(BackupMetrics::register(registry, &state.backups)?));
+    let settings = std::mem::replace(&mut options.application_settings, Box::new(()));
+    let (program, mut endpoints) = (app.program, routes::all());
+    if let Some(start) = app.endpoints.take() {
+        let _runtime = host.application.enter();
+        endpoints.extend(start(&*settings, context.clone()).map_err(|it| anyhow!(it))?);
+    }
+    let ((stop, stopped), mut tasks) = (watch::channel(false), Vec::new());
+    if let Some(app) = application.start_setup(app, settings, &state, context.clone()) {
+        let served =
+            application.serve(app, &state, &context, &options, &security, stopped.clone()).await;
+        tasks.extend(served.map_err(|error| NodeError::new(Kind::Application, error))?);
+    }
+    tasks.extend(serve_clients(
+        client_listeners,
+        &context,
+        &endpoints,
+        &application,
+        &options,
+        &security,
+        &stopped,
+    )?);
+    tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, host.hangup.take()));
+    tracing::info!(version = program.version, http = %http_address, "{} is starting", program.name);
+    let notify = host.notify;
+    Ok(Serving {
+        state,
+        context,
+        http_address,
+        app_address,
+        setup_failure: Arc::default(),
+        version: program.version,
+        options,
+        security,
+        peer_listener,
+        application,
+        backups,
+        backup_task: None,
+        stop,
+        tasks,
+        notify,
+    })
+}
+
+/// A node that has been told to stop, or has failed.
+pub(crate) struct Stopping {
+    node: Serving,
+    store: Option<Arc<RaftStore>>,
+    /// The reason why the node failed.
+    pub(crate) failure: Option<NodeError>,
+}
+
+impl Serving {
+    /// Opens the store while the application sets itself up, and runs until `shutdown` completes or
+    /// the store fails.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be opened.
+    pub(crate) async fn run_until(
+        mut self,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<Stopping> {
+        let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<RaftStore>>);
+        let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
+        let mut schedule = self.options.backups.take();
+        let Self {
+            ref state,
+            ref context,
+            ref options,
+            ref security,
+            ref stop,
+            notify,
+            version,
+            ..
+        } = self;
+        let application = &mut self.application;
+        if options.is_compute_only {
+            notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
+        }
+        let open = |it| open_store(options, self.http_address, security, state, notify, it);
+        let mut opening = FuturesUnordered::from_iter(peer_listener.map(open));
+        let failure = loop {
+            tokio::select! {
+                () = &mut shutdown => break None,
+                Some(reason) = compute_only::wait_for_failure(state) => {
+                    break Some(NodeError::new(Kind::Membership, anyhow!(reason)));
+                }
+                Some(opened) = opening.next() => {
+                    let store = store.insert(Arc::new(opened.map_err(NodeError::of_open)?));
+                    publish_store(state, Arc::clone(&context.scheduler), store, options, notify)?;
+                    let run = cluster_state::run(Arc::clone(state), Arc::clone(store), stop.subscribe());
+                    self.tasks.push(tokio::spawn(run));
+                    if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
+                        let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics);
+                        self.backup_task = Some(tokio::spawn(task));
+                    }
+                }
+                Some(app) = application.setup.join_next() => {
+                    let served = async {
+                        let app = app.map_err(NodeError::of_setup)?.map_err(NodeError::of_setup)?;
+                        application.serve(app, state, context, options, security, stop.subscribe()).await
+                    };
+                    match served.await {
+                        Ok(task) => self.tasks.extend(task),
+                        Err(error) => {
+                            let error = NodeError::new(Kind::Application, error);
+                            if options.is_compute_only {
+                                break Some(error);
+                            }
+                            application.abandon(state, self.http_address, &error);
+                            self.setup_failure.get_or_init(|| error);
+                        }
+                    }
+                    state.is_setting_up.store(false, Ordering::Relaxed);
+                }
+                Some(reason) = async { Some(store.as_ref()?.wait_for_failure().await) } => {
+                    tracing::error!(reason, "the store failed; shutting down");
+                    break Some(NodeError::new(Kind::Store, anyhow!("the store failed: {reason}")));
+                }
+            }
+            if let Some(store) = &store {
+                let host = JobHost {
+                    node: Arc::clone(state),
+                    scheduler: Arc::clone(&context.scheduler),
+                    raft: Arc::clone(store),
+                    version,
+                };
+                for worker in application.workers.drain(..) {
+                    self.tasks.push(tokio::spawn(worker.run(host.clone(), stop.subscribe())));
+                }
+                for job in application.singletons.drain(..) {
+                    self.tasks.push(tokio::spawn(job.run(host.clone(), stop.subscribe())));
+                }
+            }
+        };
+        application.setup.abort_all();
+        drop(opening);
+        if store.is_none() && !self.options.is_compute_only {
+            // The requests in progress are waiting for the store.
+            (self.options.shutdown_delay, self.tasks) = (Duration::ZERO, Vec::new());
+        }
+        Ok(Stopping { node: self, store, failure })
+    }
+}
+
+impl Stopping {
+    /// Hands over leadership, waits for the requests in progress and the shutdown hooks, and closes
+    /// the store.
+    ///
+    /// # Errors
+    /// Fails if the disk is stalled. Dropping the store or its runtime would then block too.
+    pub(crate) async fn finish(self) -> Result<(), CloseError> {
+        let Serving {
+            state, context, options, stop, tasks, backup_task, application, notify, ..
+        } = self.node;
+        notify(&[NotifyState::Stopping]);
+        state.stopping.store(true, Ordering::Relaxed);
+        let hooks = options.shutdown_timeout * u32::from(!application.shutdown_hooks.is_empty());
+        let stop_max = options.shutdown_duration_max().saturating_add(hooks);
+        tracing::info!(?stop_max, "stopping");
+        if self.failure.is_none() {
+            // Before the delay, so that voters that stop together still see each other.
+            quorum_guard::wait(&state, options.shutdown_quorum_timeout).await;
+        }
+        backup_task.inspect(JoinHandle::abort);
+        if self.failure.is_none() {
+            // `/readyz` already fails, and each connection closes after its next response.
+            tokio::time::sleep(options.shutdown_delay).await;
+        }
+        stop.send_replace(true);
+        if let Some(store) = &self.store {
+            // Watches never finish on their own. Their clients resume on another node.
+            store.stop_watchers();
+            store.transfer_leadership().await;
+        }
+        if tokio::time::timeout(options.shutdown_timeout, join_all(tasks)).await.is_err() {
+            tracing::warn!("requests are still in progress after shutdown_timeout; aborting them");
+        }
+        application.shut_down(&state, context.store(), options.shutdown_timeout).await;
+        if let Some(store) = self.store
+            && let Err(error) = store.close(options.shutdown_timeout).await
+        {
+            std::mem::forget(store);
+            return Err(error);
+        }
+        if let Some(tracer) = state.tracer.clone() {
+            // Spans that cannot be sent in time are dropped: shutdown must not wait for a collector.
+            drop(tokio::task::spawn_blocking(move || tracer.close()).await);
+        }
+        tracing::info!("stopped");
+        Ok(())
+    }
+}
+
+/// Creates the state that all requests share. It has no store yet.
+fn new_state(
+    options: &NodeOptions,
+    security: &Security,
+    host: &Host,
+) -> anyhow::Result<Arc<NodeState>> {
+    let registry = host.registry.clone();
+    let hosting =
+        Hosting { runtime: host.application.clone(), is_compute_only: options.is_compute_only };
+    let streams = Streams::register(options.stream_limits, &registry)?;
+    let diagnostics = Diagnostics::new(
+        Arc::clone(&host.recent_logs),
+        options.redacted_toml.clone(),
+        options.store.data_dir.clone(),
+        options.log_readers_max,
+    );
+    let is_new =
+        options.is_compute_only || matches!(stored_name(&options.store.data_dir), Ok(None));
+    let follower = compute_only::follow_policy(options, security);
+    let access =
+        AccessControl::new(security, !is_new || options.bootstrap_backup.is_some(), follower);
+    let timeouts = Timeouts {
+        request_timeout: options.store.request_timeout,
+        slow_request_threshold: options.slow_request_threshold,
+        once_window: options.once_window,
+    };
+    let tracer = match &options.traces {
+        #[cfg(feature = "otlp")]
+        Some(traces) => Some(crate::otlp::tracer(traces, &registry)?),
+        _ => None,
+    };
+    let interval = options.backups.as_ref().map(|schedule| schedule.interval);
+    let backups = Arc::new(BackupTracker::new(interval, options.backup_age_max));
+    let telemetry = Telemetry { registry, tracer, backups };
+    let name = options.name.clone();
+    Ok(NodeState::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
+}

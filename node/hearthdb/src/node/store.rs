@@ -1,0 +1,113 @@
+//! Opens the store of a starting node.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::http::HeaderValue;
+use hearthdb_http::routes;
+use hearthdb_raft::{RaftStore, StoreOptions, stored_name};
+use hearthdb_server::request::admission::AdmissionGate;
+use hearthdb_server::request::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
+use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
+use hearthdb_server::security::Security;
+use hearthdb_server::transactions::scheduler::{Scheduler, turns};
+use prometheus::{IntGauge, Opts};
+use sd_notify::NotifyState;
+use tokio::net::TcpListener;
+
+use crate::config::options::NodeOptions;
+use crate::node::quorum_guard;
+use crate::{backups, recovery, watchdog};
+
+/// Restores a backup or rejoins the cluster if the options say so, and opens the store.
+pub(super) async fn open_store(
+    options: &NodeOptions,
+    http_address: SocketAddr,
+    security: &Security,
+    state: &NodeState,
+    notify: fn(&[NotifyState<'_>]),
+    peer_listener: TcpListener,
+) -> anyhow::Result<RaftStore> {
+    let http_advertise = options.http_advertise.clone();
+    let store_options = StoreOptions {
+        http_advertise: http_advertise.unwrap_or_else(|| http_address.to_string()),
+        peer_security: security.peers.clone(),
+        tracer: state.tracer.clone(),
+        ..options.store.clone()
+    };
+    // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
+    // command.
+    if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
+        let status = NotifyState::Status("waiting to bootstrap or join a cluster");
+        notify(&[NotifyState::Ready, status]);
+    }
+    if let Some(backup) = &options.bootstrap_backup
+        && RaftStore::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
+    {
+        recovery::restore_at_startup(backup, &store_options).await?;
+    }
+    if options.rejoin {
+        hearthdb_raft::rejoin(&store_options).await?;
+    } else if options.rejoin_if_removed {
+        hearthdb_raft::rejoin_if_removed(&store_options).await?;
+    }
+    Ok(RaftStore::open(store_options, peer_listener, &state.registry).await?)
+}
+
+/// Makes the open store available to requests and to the other members, and reports readiness.
+pub(super) fn publish_store(
+    node: &Arc<NodeState>,
+    scheduler: Arc<Scheduler>,
+    store: &Arc<RaftStore>,
+    options: &NodeOptions,
+    notify: fn(&[NotifyState<'_>]),
+) -> anyhow::Result<()> {
+    let cluster_id = format!("{:032x}", store.identity().cluster_id);
+    let info =
+        Opts::new("hearth_cluster_info", "Always 1. The label is the ID of this node's cluster.");
+    let info = IntGauge::with_opts(info.const_label("cluster_id", &cluster_id))?;
+    info.set(1);
+    node.registry.register(Box::new(info))?;
+    // Leak the ID: every response clones the header value, which is free only if it is static.
+    node.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
+    node.backups.load(store);
+    node.store.set(AdmissionGate::new(Arc::clone(store), options.admission))?;
+    // Use a weak reference, so that the store does not keep itself alive.
+    let weak_node = Arc::downgrade(node);
+    let etcd_limits = options.etcd_limits;
+    let has_schedule = node.backups.interval.is_some();
+    store.set_query_handler(move |topic, request| {
+        let node = weak_node.upgrade();
+        let scheduler = Arc::clone(&scheduler);
+        async move {
+            let node = node.ok_or("the node is shutting down")?;
+            match &*topic {
+                ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
+                quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
+                watchdog::TOPIC => {
+                    let store = node.store.get().ok_or("the node is starting")?;
+                    Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())
+                }
+                turns::TOPIC => scheduler.handle_member_request(&request).await,
+                backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
+                backups::TOPIC => {
+                    let store = node.store.get().ok_or("the node is starting")?;
+                    Ok(backups::unavailable_reason(store).into())
+                }
+                REPORT_TOPIC => {
+                    let report = *node.backups.report.lock();
+                    Ok(serde_json::json!(report).to_string().into())
+                }
+                DOWNLOAD_TOPIC => {
+                    let store = node.store.get().ok_or("the node is starting")?;
+                    node.backups.record_download(store).await;
+                    Ok(bytes::Bytes::new())
+                }
+                _ => routes::handle_member_request(&node, &topic, &request).await,
+            }
+        }
+    });
+    tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
+    notify(&[NotifyState::Ready, NotifyState::Status(&format!("member of cluster {cluster_id}"))]);
+    Ok(())
+}

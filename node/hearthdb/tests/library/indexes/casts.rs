@@ -1,0 +1,223 @@
+//! Indexes with casts.
+
+use std::ops::{Bound, RangeBounds};
+
+use chrono::{DateTime, FixedOffset, Utc};
+use hearth::testing::Cluster;
+use hearth::{App, Code, Index, NodeErrorKind, Result, Store, Table};
+use hearthdb_testkit::http::encode;
+use hearthdb_testkit::seed;
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rust_decimal::Decimal;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::oneshot;
+
+use super::deployment::{commit_upgrade, start_after, two_versions};
+use super::{BY_CODE, fill};
+use crate::backends::{assert_fails, remote, write};
+use crate::{api, empty_app, logs, start, wait_until};
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Payment {
+    paid_at: DateTime<FixedOffset>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_settled: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    risk: Option<f64>,
+    payer: Option<Payer>,
+    amount: Decimal,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Payer {
+    #[serde(flatten)]
+    contact: Contact,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+struct Contact {
+    email: String,
+}
+
+const PAYMENTS: Table<Payment, u64> = Table::new("payments/");
+const JSON: Table<Value, u64> = Table::new("payments/");
+const BY_TIME: Index<Payment, u64, DateTime<Utc>> = PAYMENTS.index(&["paidAt::time"]);
+const BY_AMOUNT: Index<Payment, u64, (Decimal, Option<f64>)> =
+    PAYMENTS.index(&["amount::number", "risk::number"]);
+const BY_RISK: Index<Payment, u64, (f64, bool)> = PAYMENTS.index(&["risk::number", "isSettled"]);
+const BY_EMAIL: Index<Payment, u64, String> = PAYMENTS.unique(&["payer.email::lower"]);
+
+fn app() -> App {
+    empty_app().index(BY_TIME).index(BY_AMOUNT).index(BY_RISK).index(BY_EMAIL)
+}
+
+/// Returns a row in the notations of several programs, with many equal values.
+fn random_row(rng: &mut StdRng) -> Value {
+    let time = ["01T00:00:00", "01T01:00:00", "02T00:00:00"].choose(rng).unwrap();
+    let fraction = ["", ".000", ".25", ".250", ".250100"].choose(rng).unwrap();
+    let offset = ["Z", "+00:00", "+01:00", "-23:00"].choose(rng).unwrap();
+    let amounts =
+        [json!("9.5"), json!("9.50"), json!(9.5), json!(10), json!("-0.01"), json!("0.0")];
+    let mut row = json!({
+        "paidAt": format!("2027-01-{time}{fraction}{offset}"),
+        "isSettled": rng.random_bool(0.7),
+        "risk": ([None, Some(-0.0), Some(0.0), Some(1e-7), Some(0.5), Some(1e21)].choose(rng)),
+        "amount": amounts.choose(rng),
+    });
+    if rng.random_bool(0.6) {
+        let name = ["ann", "Ann", "ANNA", "bob", "Éve", "éve", "_"].choose(rng).unwrap();
+        row["payer"] = json!({"email": format!("{name}{}", rng.random_range(0..2))});
+    }
+    row
+}
+
+fn random_payment(rng: &mut StdRng) -> Payment {
+    serde_json::from_value(random_row(rng)).unwrap()
+}
+
+async fn random_write(store: &Store, rng: &mut StdRng) -> Result<()> {
+    let name = rng.random_range(0..16_u64);
+    let payment = random_payment(rng);
+    let result = match rng.random_range(0..8) {
+        0 => store.delete(PAYMENTS.key(name)).await.map(drop),
+        1..4 => store.put(JSON.key(name), &random_row(rng)).await.map(drop),
+        4..6 => store.put(PAYMENTS.key(name), &payment).await.map(drop),
+        _ => {
+            let change = |old: Option<Payment>| {
+                let paid_at = old.map_or(payment.paid_at, |old| old.paid_at);
+                Ok(Payment { paid_at, ..payment.clone() })
+            };
+            store.update(PAYMENTS.key(name), change).await.map(drop)
+        }
+    };
+    match result {
+        Err(error) if error.is_duplicate(BY_EMAIL) => Ok(()),
+        Err(error) if error.to_string().contains(r#"needs the field "isSettled""#) => {
+            assert!(payment.risk.is_some() && !payment.is_settled, "{payment:?}");
+            Ok(())
+        }
+        result => result,
+    }
+}
+
+fn email(payment: &Payment) -> Option<String> {
+    Some(payment.payer.as_ref()?.contact.email.to_ascii_lowercase())
+}
+
+async fn check_queries(store: &Store, rng: &mut StdRng) -> Result<()> {
+    let rows = store.list(PAYMENTS).await?;
+    let samples = [random_payment(rng), random_payment(rng)];
+    macro_rules! check {
+        ($index:expr, $value:expr) => {{
+            let scan = rows.iter().filter_map(|row| Some(($value(&row.value)?, row.name)));
+            let mut scan = Vec::from_iter(scan);
+            scan.sort_by(|a, b| a.partial_cmp(b).unwrap());
+            let [start, end] = samples.each_ref().map(|sample| match $value(sample) {
+                Some(value) if rng.random_bool(0.5) => Bound::Included(value),
+                Some(value) => Bound::Excluded(value),
+                None => Bound::Unbounded,
+            });
+            let equal = $value(&samples[0]).map_or(Bound::Unbounded, Bound::Included);
+            for range in
+                [(start, end), (equal.clone(), equal), (Bound::Unbounded, Bound::Unbounded)]
+            {
+                let selected = scan.iter().filter(|(value, _)| range.contains(value));
+                let expected = Vec::from_iter(selected.map(|(_, name)| *name));
+                let actual = store.list($index).range(range.clone()).names().await?;
+                assert_eq!(actual, expected, "{} {range:?} {rows:?}", $index);
+            }
+        }};
+    }
+    check!(BY_TIME, |row: &Payment| Some(row.paid_at.to_utc()));
+    check!(BY_AMOUNT, |row: &Payment| Some((row.amount, row.risk)));
+    check!(BY_RISK, |row: &Payment| Some((row.risk?, row.is_settled)));
+    check!(BY_EMAIL, email);
+
+    let emails = Vec::from_iter(rows.iter().filter_map(|row| email(&row.value)));
+    let anns = emails.iter().filter(|email| email.starts_with("ann")).count();
+    assert_eq!(store.list(BY_EMAIL.starts_with("aNN")).count().await?, anns as u64);
+    let bobs = emails.iter().filter(|email| *email == "bob0").count();
+    assert!(bobs <= 1 && store.list(BY_EMAIL.equal("BOB0")).count().await? == bobs as u64);
+    Ok(())
+}
+
+#[tokio::test]
+async fn every_query_equals_a_scan() -> Result<()> {
+    let cluster = start(1, app, &[]).await;
+    let stores = [cluster.store(0), remote(&cluster, 0)];
+    let mut rng = seed::rng(0);
+    for round in 0..40 {
+        for _ in 0..5 {
+            random_write(&stores[0], &mut rng).await?;
+        }
+        check_queries(&stores[round % 2], &mut rng).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_a_new_index_must_have_its_cast() {
+    const AS_TEXT: Index<Payment, u64, DateTime<Utc>> = Table::new("as-text/").index(&["paidAt"]);
+    let error = Cluster::start(1, || app().index(AS_TEXT)).await.unwrap_err();
+    assert_eq!(error.kind(), NodeErrorKind::Application);
+    assert!(format!("{error:#}").contains(r#"Write "paidAt::time""#), "{error:#}");
+
+    logs::collect();
+    let (versions, release) = two_versions(|| empty_app().index(AS_TEXT));
+    let mut cluster = start(1, versions, &[]).await;
+    let create = format!("PUT /v1/indexes/{}", encode(&AS_TEXT.to_string()));
+    api(&cluster, 0).request_ok(&create, "").await.unwrap();
+    release();
+    cluster.restart(0).await.unwrap();
+    assert_eq!(cluster.store(0).list(AS_TEXT).count().await.unwrap(), 0);
+    let lines = logs::lines_with("as-text/:by:paidAt");
+    assert!(lines.iter().any(|line| line.contains("can return the wrong rows")), "{lines:?}");
+}
+
+#[tokio::test]
+async fn a_cast_waits_for_the_upgrade_but_the_node_does_not() -> Result<()> {
+    let app = App::new("hearthd", "0").index(BY_TIME).index(BY_EMAIL).index(BY_CODE);
+    let (_directory, node) = start_after("0.5.0", app).await;
+    node.ready().await.unwrap();
+    let store = node.store();
+    fill(&store, 3).await?;
+    assert_eq!(store.list(BY_CODE).count().await?, 3);
+    assert_fails(store.list(BY_TIME).await, Code::IndexUnavailable, "requires feature level 11");
+
+    commit_upgrade(&node).await;
+    wait_until("the index is built", async || store.list(BY_EMAIL).await.is_ok()).await;
+    node.shutdown().await.unwrap();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_setup_that_needs_a_cast_waits_for_the_upgrade() -> Result<()> {
+    let (started, has_started) = oneshot::channel();
+    let app = App::new("hearthd", "0").index(BY_TIME).index(BY_EMAIL);
+    let app = app.setup(async |app, (), node| {
+        let store = node.store();
+        let row = |email| {
+            json!({"paidAt": "2027-01-01T00:00:00Z", "amount": "1", "payer": {"email": email}})
+        };
+        started.send(()).unwrap();
+        tokio::try_join!(
+            async { store.list(BY_TIME).count().await },
+            async { store.put(JSON.key(1), &row("a")).await },
+            write(&store, |tx| _ = tx.put(JSON.key(2), &row("b"))),
+        )?;
+        let undeclared = store.list(BY_RISK).count().await;
+        assert_fails(undeclared.map(drop), Code::IndexUnavailable, "does not exist");
+        Ok(app)
+    });
+    let (_directory, node) = start_after("0.5.0", app).await;
+    has_started.await.unwrap();
+    commit_upgrade(&node).await;
+    node.ready().await.unwrap();
+    assert_eq!(node.store().list(BY_EMAIL).count().await?, 2);
+    node.shutdown().await.unwrap();
+    Ok(())
+}

@@ -1,0 +1,91 @@
+//! Tests of the public API, on clusters within this process.
+
+#![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
+
+mod application_name;
+mod backends;
+mod containment;
+mod differential;
+mod failover;
+mod handlers;
+mod http;
+mod indexes;
+mod job_operations;
+mod lifecycle;
+mod listener;
+mod logs;
+mod once;
+mod queues;
+mod roles;
+mod routes;
+mod rows;
+mod singleton;
+mod startup;
+mod store;
+mod transactions;
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+use hearth::testing::Cluster;
+use hearth::{App, Config};
+use hearthdb_testkit::http::Client;
+
+/// Generous enough for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Keeps a busy machine from failing requests or changing the leader.
+const PATIENT: [&str; 4] = [
+    "--request-timeout=50s",
+    "--raft-election-timeout-min=3s",
+    "--raft-election-timeout-max=4s",
+    "--storage-stall-timeout=50s",
+];
+
+/// Returns the equivalent of these flags.
+fn config<'a>(flags: impl IntoIterator<Item = &'a str>) -> Config {
+    flags.into_iter().fold(Config::new(), |config, flag| {
+        match flag.split_once('=').unwrap_or((flag, "true")) {
+            ("--config", path) => config.file(path),
+            (flag, value) => config.set(&flag[2..].replace('-', "_"), value),
+        }
+    })
+}
+
+fn empty_app() -> App {
+    App::new("test", "0")
+}
+
+fn serving(router: Router) -> impl Fn() -> App + Send + Sync {
+    move || empty_app().serve(router.clone())
+}
+
+async fn start(
+    nodes: usize,
+    app: impl Fn() -> App + Send + Sync + 'static,
+    flags: &[&str],
+) -> Cluster {
+    Cluster::start_with(nodes, app, config([&PATIENT, flags].concat())).await.unwrap()
+}
+
+fn address(cluster: &Cluster, node: usize) -> SocketAddr {
+    cluster.url(node).strip_prefix("http://").unwrap().parse().unwrap()
+}
+
+/// Returns a client of Hearth's own API.
+fn api(cluster: &Cluster, node: usize) -> Client {
+    Client::new(cluster.api_url(node).strip_prefix("http://").unwrap().parse().unwrap()).patient()
+}
+
+fn client(cluster: &Cluster, node: usize) -> Client {
+    Client::new(address(cluster, node)).patient()
+}
+
+async fn within_timeout<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.unwrap()
+}
+
+async fn wait_until(description: &str, mut check: impl AsyncFnMut() -> bool) {
+    let check = async || check().await.then_some(()).ok_or("not yet");
+    hearthdb_testkit::wait::until(TIMEOUT, description, check).await.unwrap();
+}

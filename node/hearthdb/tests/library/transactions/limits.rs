@@ -1,0 +1,108 @@
+//! A transaction that is invalid or exceeds a limit changes nothing.
+
+use std::future::pending;
+use std::time::Duration;
+
+use hearth::{Code, Key, Result, Store, Table, Transaction};
+use hearthdb_api::limits::{TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_READ_BYTES_MAX};
+
+use super::{ROWS, fill};
+use crate::backends::{assert_fails, on_both, write};
+use crate::{empty_app, start};
+
+const MARKER: Key<i64> = Key::new("marker");
+const TEXTS: Table<String> = Table::new("");
+
+on_both!(writes);
+
+/// Runs `rest` after a valid write, which must not be applied.
+async fn refused<T>(store: &Store, rest: impl AsyncFn(&Transaction) -> Result<T>) -> Result<()> {
+    let transaction = store.transact(async |tx| {
+        tx.put(MARKER, &1);
+        rest(tx).await.map(drop)
+    });
+    let result = transaction.await;
+    assert_eq!(store.get(MARKER).await?, None);
+    result
+}
+
+async fn writes(store: Store) -> Result<()> {
+    type Writes = fn(&Transaction);
+    fn put_texts(tx: &Transaction, names: &[&str], bytes: usize) {
+        names.iter().for_each(|name| _ = tx.put(TEXTS.key(*name), &"x".repeat(bytes)));
+    }
+    store.put(TEXTS.key("text"), "a").await?;
+    let cases: [(Writes, _, _); 7] = [
+        (|tx| (0..1000_u64).for_each(|row| tx.add(ROWS.key(row), 1)), Code::BodyTooLarge, "1000"),
+        (|tx| put_texts(tx, &["a", "b"], 1 << 20), Code::BodyTooLarge, "2097152"),
+        (|tx| put_texts(tx, &["a"], 1536 << 10), Code::BodyTooLarge, "1572864"),
+        (|tx| put_texts(tx, &[""], 1), Code::InvalidKey, "empty"),
+        (|tx| tx.put(ROWS.key(0), &0).ttl(Duration::ZERO), Code::InvalidParameter, "ttl"),
+        (|tx| _ = tx.put(Key::<f64>::new("a"), &f64::NAN), Code::InvalidBody, ""),
+        (|tx| tx.add(Key::new("text"), 1), Code::NotAnInteger, "integer"),
+    ];
+    for (writes, code, text) in cases {
+        let result = write(&store, |tx| {
+            tx.put(MARKER, &1);
+            writes(tx);
+        });
+        assert_fails(result.await, code, text);
+        assert_eq!(store.list(TEXTS).names().await?, ["text"]);
+    }
+    write(&store, |tx| put_texts(tx, &["a", "b"], (1 << 20) - 100)).await
+}
+
+/// On a busy machine, this many remote reads could exceed the time limit.
+#[tokio::test]
+async fn reads() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    let read = async |tx: &Transaction, count: u64| -> Result<_> {
+        for row in 0..count {
+            tx.get(ROWS.key(row)).await?;
+        }
+        Ok(())
+    };
+    assert_fails(
+        refused(&store, async |tx| read(tx, 1001).await).await,
+        Code::BodyTooLarge,
+        "1000",
+    );
+    store.transact(async |tx| read(tx, 1001).await).await?;
+    let largest = store.transact(async |tx| {
+        read(tx, 1000).await.map(|()| (0..1000_u64).for_each(|it| _ = tx.put(ROWS.key(it), &0)))
+    });
+    largest.await
+}
+
+#[tokio::test]
+async fn deleted_keys_and_read_bytes() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    fill(&store, &ROWS, 0..=TRANSACTION_DELETED_KEYS_MAX).await?;
+    let deleted = refused(&store, async |tx| {
+        tx.delete_range(ROWS, ..9).await?;
+        tx.delete_range(ROWS, 9..).await
+    });
+    assert_fails(deleted.await, Code::BodyTooLarge, &TRANSACTION_DELETED_KEYS_MAX.to_string());
+    let deleted = store.transact(async |tx| tx.delete_range(ROWS, 1..).await).await?;
+    assert_eq!(deleted, TRANSACTION_DELETED_KEYS_MAX);
+
+    // Names need no decoding, which is slow in a debug build.
+    let long = &TEXTS.within("k".repeat(16_000));
+    write(&store, |tx| (0..100).for_each(|it| _ = tx.put(long.key(it.to_string()), ""))).await?;
+    let read = refused::<()>(&store, async |tx| {
+        loop {
+            tx.list(long).names().await?;
+        }
+    });
+    assert_fails(read.await, Code::BodyTooLarge, &TRANSACTION_READ_BYTES_MAX.to_string());
+    Ok(())
+}
+
+#[tokio::test]
+async fn run_time() {
+    let cluster = start(1, empty_app, &[]).await;
+    let error = refused::<()>(&cluster.store(0), async |_| pending().await).await.unwrap_err();
+    assert!(error.code() == Code::Overloaded && error.to_string().contains("5s"), "{error}");
+}

@@ -1,0 +1,12 @@
+//! Background tasks of a healthy store: checkpoints, the purge of the log, the compaction of the
+//! history, the expiry of keys, index builds and the cluster clock.
+
+pub(crate) mod application;
+pub(crate) mod catch_up;
+pub(crate) mod checkpoint_schedule;
+pub(crate) mod clock_sync;
+pub(crate) mod history;
+pub(crate) mod index_builder;
+pub(crate) mod key_expiry;
+pub(crate) mod purge_log;
+pub(crate) mod staleness;

@@ -1,0 +1,58 @@
+//! Benchmarks, one per subcommand. `docs/benchmarks.md` has the results.
+//!
+//! ```text
+//! cargo build --release
+//! cargo run --release -p hearthdb-testkit -F programs --bin bench -- --help
+//! ```
+
+mod failover;
+mod growth;
+mod output;
+mod requests;
+mod setup;
+mod storage;
+mod versus;
+
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{Parser, Subcommand};
+use hearthdb_testkit::program::{self, GlobalArguments};
+use tokio::runtime::Builder;
+
+/// Start local Hearth clusters and measure their performance.
+#[derive(Parser)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    global: GlobalArguments,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Versus(versus::Arguments),
+    Growth(growth::Arguments),
+    Failover(failover::Arguments),
+    Storage(storage::Arguments),
+}
+
+fn main() -> ExitCode {
+    let Cli { command, global } = Cli::parse();
+    if cfg!(debug_assertions) {
+        eprintln!(
+            "warning: results of an unoptimised build are not representative. Build with --release"
+        );
+    }
+    // The load generator must not take a second core from the servers.
+    program::run(&global, &mut Builder::new_current_thread(), run(command))
+}
+
+async fn run(command: Command) -> Result<()> {
+    match command {
+        Command::Versus(arguments) => versus::run(arguments).await,
+        Command::Growth(arguments) => growth::run(arguments).await,
+        Command::Failover(arguments) => failover::run(arguments).await,
+        Command::Storage(arguments) => storage::run(arguments).await,
+    }
+}
