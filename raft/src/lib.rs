@@ -73,6 +73,7 @@ pub use hearthdb_state::command::index::IndexViolation;
 pub use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 pub use hearthdb_state::command::level::index_level;
 pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
+pub use hearthdb_state::command::once_key::once_key;
 pub use hearthdb_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
     Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX,
@@ -101,7 +102,6 @@ pub use hearthdb_state::state::key_index::{KeyIndex, KeyIter};
 pub use hearthdb_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
 };
-pub use hearthdb_state::state::once::once_key;
 pub use hearthdb_state::state::policy::{Action, Binding, Policy};
 pub use hearthdb_state::state::record::{
     ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,

@@ -213,7 +213,7 @@ impl Problem {
                 .oldest_revision
                 .or(header(HEARTH_OLDEST_REVISION).parse().ok()),
             newest_revision: details.newest_revision,
-            store_revision: crate::kv::store_revision(headers),
+            store_revision: crate::wire::store_revision(headers),
             risk: Some(header(HEARTH_RISK).to_owned()).filter(|risk| !risk.is_empty()),
             index: details.index.map(Into::into),
         })

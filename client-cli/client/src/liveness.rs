@@ -6,6 +6,9 @@
 //!
 //! Known limitation: probes use other connections, so only a timeout detects the loss of one
 //! connection, or of a node behind a load balancer.
+//!
+//! This module, `client` and `connection` import each other. A probe is a request of the client, and
+//! each request and connection is in turn watched by probes.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-//! Durations in query parameters, request bodies and headers.
+//! Durations and revisions in query parameters, request bodies and headers.
 
 use std::time::Duration;
 
@@ -10,6 +10,12 @@ pub fn format_ms(duration: Duration) -> String {
 /// Parses a duration such as `1500ms` from a header value.
 pub(crate) fn parse_ms(text: &str) -> Option<Duration> {
     text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis)
+}
+
+/// Returns the store revision reported in the response headers, if any.
+#[doc(hidden)]
+pub fn store_revision(headers: &hyper::HeaderMap) -> Option<u64> {
+    headers.get(hearthdb_api::headers::HEARTH_REVISION)?.to_str().ok()?.parse().ok()
 }
 
 #[cfg(test)]

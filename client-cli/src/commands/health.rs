@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hearth_client::client::{Call, Client};
-use hearth_client::cluster::{ClusterStatus, MemberState};
+use hearth_client::cluster::{ClusterStatus, Member, MemberState};
 use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearth_client::health;
@@ -13,7 +13,6 @@ use hearth_client::unstable::RequestKind;
 use serde::Serialize;
 use tokio::task::JoinSet;
 
-use super::status::unreachable_cause;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
@@ -234,4 +233,12 @@ impl EndpointHealth {
             escape_control_chars(&failing)
         )
     }
+}
+
+/// Shortens a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error 111)` to
+/// `Connection refused`.
+pub(super) fn unreachable_cause<'a>(member: &Member, error: &'a str) -> &'a str {
+    let cause = error.trim_start_matches("not sent: ");
+    let cause = cause.split_once(&format!("{}: ", member.peer)).map_or(cause, |(_, rest)| rest);
+    cause.split(" (os error ").next().unwrap_or(cause)
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hearth_client::client::Client;
 use hearth_client::cluster::{BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role};
 
-use super::health::ensure_same_cluster;
+use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::{escape_control_chars, format_size, shell_quote};
@@ -282,14 +282,6 @@ fn format_usage(bytes: u64, bytes_max: u64) -> String {
 
 fn placeholder() -> String {
     "-".to_owned()
-}
-
-/// Shortens a server error such as `not sent: 127.0.0.1:7083: Connection refused (os error 111)` to
-/// `Connection refused`.
-pub(super) fn unreachable_cause<'a>(member: &Member, error: &'a str) -> &'a str {
-    let cause = error.trim_start_matches("not sent: ");
-    let cause = cause.split_once(&format!("{}: ", member.peer)).map_or(cause, |(_, rest)| rest);
-    cause.split(" (os error ").next().unwrap_or(cause)
 }
 
 /// Formats a member's role. A `standby` is a learner that is promoted once it has caught up and the

@@ -27,8 +27,6 @@ use tonic::Code;
 
 use crate::error::{Error, EtcdError};
 use crate::leader::LeaderMonitor;
-use crate::probes::HEALTH_WATCHES_MAX;
-use crate::snapshot::SNAPSHOTS_MAX;
 
 /// Maximum size of a message that is not charged to the buffer budget, because it is smaller than
 /// the state of its call. Lease renewals therefore never wait for memory.
@@ -38,6 +36,10 @@ const UNCHARGED_BYTES_MAX: usize = 512;
 const PUBLIC_BYTES_MAX: usize = 2048;
 /// Size by which a message may exceed `etcd.request_bytes_max`, as in etcd.
 const MESSAGE_OVERHEAD_BYTES: usize = 512 * 1024;
+/// Maximum number of open health watches.
+pub(crate) const HEALTH_WATCHES_MAX: usize = 256;
+/// Maximum number of concurrent snapshots. Each takes a thread, and 16 bytes per key.
+const SNAPSHOTS_MAX: usize = 2;
 
 /// State shared by all calls on the listener.
 pub struct ListenerState {

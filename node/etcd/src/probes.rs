@@ -16,14 +16,12 @@ use hearthdb_server::request::node_state::NodeState;
 use serde_json::json;
 use tonic::Code;
 
-use crate::call::Call;
+use crate::call::{Call, HEALTH_WATCHES_MAX};
 use crate::error::Error;
 use crate::maintenance;
 
 /// Interval at which a health watch repeats its checks.
 const HEALTH_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum number of open health watches.
-pub(crate) const HEALTH_WATCHES_MAX: usize = 256;
 
 /// etcd's checks: the probe, the name, and the readiness checks that it consists of. A node that
 /// responds is alive, because it exits if its store fails.

@@ -25,8 +25,6 @@ use crate::call::Call;
 use crate::convert::{key_value, stored_entry};
 use crate::error::Error;
 
-/// Maximum number of concurrent snapshots. Each takes a thread, and 16 bytes per key.
-pub(crate) const SNAPSHOTS_MAX: usize = 2;
 const QUEUED_PIECES_MAX: usize = 4;
 /// Time for which a client may stop reading. Its view keeps replaced data in memory and on disk.
 const STALL_MAX: Duration = Duration::from_secs(60);

@@ -66,6 +66,7 @@ mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod process;
+mod quorum_guard;
 mod reaper;
 mod recovery;
 pub mod settings;

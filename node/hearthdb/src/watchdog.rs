@@ -17,7 +17,7 @@ use hearthdb_server::request::node_state::NodeState;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::node::quorum_guard;
+use crate::quorum_guard;
 
 /// The topic of the query that [`local_report`] responds to.
 pub(crate) const TOPIC: &str = "application_health";

@@ -2,6 +2,10 @@
 
 use std::time::Duration;
 
+/// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
+/// support many connections.
+pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
+
 /// Maximum number of concurrent connections to `http.admin_listen`, enough for Prometheus and a few
 /// operators.
 pub const ADMIN_CONNECTIONS_MAX: usize = 256;

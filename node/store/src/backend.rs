@@ -1,5 +1,7 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
 //! limits of [`hearthdb_api::limits`].
+//!
+//! This module also re-exports what a node needs of `index`, although that module uses the backend.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

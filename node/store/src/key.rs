@@ -8,10 +8,10 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_api::limits::KEY_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::name::validate;
 use crate::name::{Name, NamePrefix, ToName, decode_name, key_text};
 use crate::{Code, Error, Result, value};
 
@@ -129,18 +129,6 @@ impl<T, K> Key<T, K> {
         }
         validate("key", self.text)
     }
-}
-
-pub(crate) fn validate(field: &str, key: Cow<'static, str>) -> Result<String> {
-    if key.len() > KEY_BYTES_MAX {
-        let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
-        return Err(Error::new(Code::KeyTooLong, detail));
-    }
-    // The store keeps its locks under such keys.
-    if key.starts_with('\0') {
-        return Err(Error::new(Code::InvalidKey, format!("{field}: must not begin with NUL")));
-    }
-    Ok(key.into_owned())
 }
 
 // Derived implementations would require the same traits of `T` and `K`.

@@ -8,6 +8,8 @@
 //! | string | `s`, the text, and NUL. The bytes 0 and 1 are escaped as 1 1 and 1 2 |
 //!
 //! A [cast](crate::cast) first converts its value to an integer or a string.
+//!
+//! This module and `cast` import each other only because a [`TermError`] names its cast.
 
 use std::{fmt, iter};
 

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::command::once_key::is_once_key;
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::fs;
 use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
@@ -14,7 +15,6 @@ use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
 use hearthdb_state::state::locks::lock_name_of_key;
-use hearthdb_state::state::once::is_once_key;
 use hearthdb_state::sys::free_disk_bytes;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::member::Member;

@@ -4,10 +4,10 @@ use std::num::NonZeroU64;
 
 use hearthdb_state::command::context::{Fence, WriteContext};
 use hearthdb_state::command::key::Key;
+use hearthdb_state::command::once_key::once_key;
 use hearthdb_state::command::op::{Condition, Op, Precondition, Predicate, TTL_MS_MAX, TxnOp};
 use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
 use hearthdb_state::command::reply::Reply;
-use hearthdb_state::state::once::once_key;
 use tokio::time::sleep;
 
 use crate::simulation::clients::now;

@@ -277,3 +277,11 @@ pub enum WatchError {
 pub(crate) fn to_open_error(error: std::io::Error) -> OpenError {
     if is_corruption(&error) { OpenError::Corrupt(error) } else { OpenError::Storage(error) }
 }
+
+/// Runs `work` on a blocking thread, and tells corruption from other errors.
+pub(crate) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> Result<T, OpenError> {
+    let result = hearthdb_state::threads::blocking::blocking(work).await;
+    result.map_err(|error| OpenError::Storage(std::io::Error::other(error)))?.map_err(to_open_error)
+}

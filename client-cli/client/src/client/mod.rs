@@ -28,8 +28,8 @@ use crate::fence::Fence;
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::liveness::{ProbedBody, SILENT};
 use crate::options::Options;
+use crate::retry::queues::RetryQueues;
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
-use crate::store::queue::RetryQueues;
 
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
 /// of the cluster's default retention time for idempotency keys.

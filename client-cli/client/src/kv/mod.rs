@@ -7,9 +7,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_api::headers::{
-    HEARTH_EXPIRES_IN, HEARTH_REVISION, HEARTH_SESSION, HEARTH_VERSION, etag_revision,
-};
+use hearthdb_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION, etag_revision};
 use hearthdb_api::kv::CompactRequest;
 pub use hearthdb_api::kv::{CompactResponse, DeletePrefixResponse, PutResponse};
 pub use hearthdb_store::backend::Condition;
@@ -22,6 +20,8 @@ use crate::error::{Code, Error, none_if};
 use crate::idempotency::{IdempotencyKey, WriteResult};
 use crate::path::{Query, resource_path};
 use crate::retry::RequestKind;
+#[doc(hidden)]
+pub use crate::wire::store_revision;
 use crate::wire::{format_ms, parse_ms};
 
 /// The consistency level of a read.
@@ -215,12 +215,6 @@ impl Consistency {
             Self::Local => query.with("consistency", "local"),
         }
     }
-}
-
-/// Returns the store revision reported in the response headers, if any.
-#[doc(hidden)]
-pub fn store_revision(headers: &hyper::HeaderMap) -> Option<u64> {
-    headers.get(HEARTH_REVISION)?.to_str().ok()?.parse().ok()
 }
 
 fn with_precondition(call: Call, condition: Option<Condition>) -> Result<Call, Error> {

@@ -4,6 +4,8 @@
 //! the server marks it `retryable`. Without a response, a request with side effects is resent only
 //! if it was never sent, or if the server applies it at most once.
 
+pub(crate) mod queues;
+
 use std::time::Duration;
 
 use tokio::time::Instant;

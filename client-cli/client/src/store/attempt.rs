@@ -12,10 +12,10 @@ use hearthdb_store::backend::{
 };
 use tokio::task::JoinSet;
 
-use super::queue::Turn;
 use super::read_set::{detect_imports, has_revision, is_unchanged};
 use super::snapshot::Snapshot;
 use super::{Code, Error, RemoteStore, Result, parse_key, to_range};
+use crate::retry::queues::Turn;
 use crate::txn::{Op, Txn};
 
 struct RemoteAttempt {

@@ -16,7 +16,6 @@
 
 mod attempt;
 mod error;
-pub(crate) mod queue;
 mod read_set;
 mod snapshot;
 #[cfg(test)]

@@ -66,7 +66,7 @@ async fn a_read_checks_the_fence() {
 
 #[tokio::test]
 async fn a_queue_outlasts_stuck_and_cancelled_transactions() {
-    let queues = Arc::new(queue::RetryQueues::default());
+    let queues = Arc::new(crate::retry::queues::RetryQueues::default());
     assert!(queues.wait(&progress(0)).await.is_none());
     let _stuck = queues.wait(&progress(1)).await.unwrap();
     assert!(queues.wait(&progress(1)).now_or_never().is_none());

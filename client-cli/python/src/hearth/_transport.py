@@ -18,6 +18,7 @@ from ._connection import ERRORS, Connection, Waits
 from ._errors import CertificateError, Compacted, HearthError, OutcomeUnknown, Rejected, Unavailable
 
 if TYPE_CHECKING:
+    # Only for an annotation: at run time, sessions import the transport and not the reverse.
     from ._session import _Lease
 
 log = logging.getLogger("hearth")

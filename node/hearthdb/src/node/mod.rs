@@ -7,7 +7,6 @@ pub(crate) mod check;
 mod compute_only;
 mod hosting;
 mod listeners;
-pub(crate) mod quorum_guard;
 mod store;
 
 use std::net::SocketAddr;
@@ -49,7 +48,7 @@ use crate::node::hosting::Application;
 use crate::node::listeners::{bind_listeners, serve_clients};
 use crate::node::store::{open_store, publish_store};
 use crate::singleton::JobHost;
-use crate::{config, watchdog};
+use crate::{config, quorum_guard, watchdog};
 
 /// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
 /// that work finishing.
@@ -237,7 +236,10 @@ impl Serving {
                 Some(opened) = opening.next() => {
                     let store = store.insert(Arc::new(opened.map_err(NodeError::of_open)?));
                     publish_store(state, Arc::clone(&context.scheduler), store, options, notify)?;
-                    let run = cluster_state::run(Arc::clone(state), Arc::clone(store), stop.subscribe());
+                    let node = Arc::clone(state);
+                    let raft = Arc::clone(store);
+                    let stopped = stop.subscribe();
+                    let run = async move { cluster_state::run(&node.cluster_state, &raft, stopped).await };
                     self.tasks.push(tokio::spawn(run));
                     if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
                         let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics);

@@ -16,7 +16,7 @@ use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 
 use crate::config::options::NodeOptions;
-use crate::node::quorum_guard;
+use crate::quorum_guard;
 use crate::{backups, recovery, watchdog};
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.

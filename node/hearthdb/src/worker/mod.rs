@@ -8,6 +8,8 @@
 //!   attempts.
 //! - A claimed row without a task was interrupted. The fence keeps its former worker from committing.
 //! - A job's transaction reads and deletes the claimed row, so at most one commits.
+//!
+//! This module and `app` import each other, so that `App::worker` is documented beside its implementation.
 
 mod batch;
 mod dispatcher;

@@ -31,8 +31,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::unconstrained;
 
 use crate::connections::connection::Connection;
-use crate::connections::listener::BUFFER_BYTES;
 use crate::connections::stream::preface::HTTP2_PREFACE;
+use crate::limits::BUFFER_BYTES;
 
 /// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
 const TICKS_PER_TIMEOUT: u32 = 4;

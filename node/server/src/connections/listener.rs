@@ -23,6 +23,7 @@ use crate::connections::pause_detector::{PauseDetector, ReadDelay};
 use crate::connections::stream::HttpStream;
 use crate::connections::stream::transport::ClientStream;
 use crate::connections::{Server, application, http1, http2};
+use crate::limits::BUFFER_BYTES;
 use crate::limits::RequestLimits;
 use crate::security::https::HttpsAcceptor;
 
@@ -32,9 +33,6 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const EVICTION_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of headers that hyper parses without allocating.
 const HYPER_INLINE_HEADERS_MAX: usize = 100;
-/// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
-/// support many connections.
-pub(super) const BUFFER_BYTES: usize = 64 * 1024;
 /// Idle time before the first TCP keepalive probe, and between probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 

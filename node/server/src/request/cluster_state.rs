@@ -2,14 +2,11 @@
 //!
 //! Operators ask only after something has happened, so the node also observes between requests.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use hearthdb_raft::{ClusterStatus, RaftStore};
 use parking_lot::Mutex;
 use tokio::sync::watch;
-
-use crate::request::node_state::NodeState;
 
 const OBSERVATION_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -39,11 +36,11 @@ impl ClusterState {
 }
 
 /// Observes the cluster periodically, until `stopped` is set.
-pub async fn run(node: Arc<NodeState>, store: Arc<RaftStore>, mut stopped: watch::Receiver<bool>) {
+pub async fn run(state: &ClusterState, store: &RaftStore, mut stopped: watch::Receiver<bool>) {
     loop {
         let observation = async {
             tokio::time::sleep(OBSERVATION_INTERVAL).await;
-            node.cluster_state.observe(&store).await;
+            state.observe(store).await;
         };
         tokio::select! {
             _ = stopped.changed() => return,

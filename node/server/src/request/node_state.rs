@@ -1,5 +1,8 @@
 //! State shared by the handlers: the store with its admission limits, supporting services and
 //! metrics.
+//!
+//! This module and `access` import each other. The node holds the application's authorization, and every
+//! authorization is checked again against the node's current store and policy.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};

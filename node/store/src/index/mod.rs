@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use crate::backend::KeyRange;
 use crate::index::term::Term;
-use crate::key::validate;
+use crate::name::validate;
 use crate::selection::Rows;
 use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 

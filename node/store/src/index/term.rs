@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 
 use crate::backend::KeyRange;
-use crate::key::validate;
+use crate::name::validate;
 use crate::range::text_after_prefix;
 use crate::value::canonical;
 use crate::{Code, Error, Result};

@@ -9,13 +9,14 @@ mod part;
 mod tests;
 
 use std::any::type_name;
+use std::borrow::Cow;
 use std::fmt::{Display, Write};
 use std::ops::{Bound, RangeBounds};
 
+use hearthdb_api::limits::KEY_BYTES_MAX;
 pub use part::NamePart;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
-use crate::key::validate;
 use crate::range::KeyRange;
 use crate::{Code, Error, Result};
 
@@ -239,3 +240,15 @@ macro_rules! impl_leading_parts {
 impl_leading_parts!(0 A X, 1 B Y; C => C);
 impl_leading_parts!(0 A X, 1 B Y; C, D => (C, D));
 impl_leading_parts!(0 A X, 1 B Y, 2 C Z; D => D);
+
+pub(crate) fn validate(field: &str, key: Cow<'static, str>) -> Result<String> {
+    if key.len() > KEY_BYTES_MAX {
+        let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
+        return Err(Error::new(Code::KeyTooLong, detail));
+    }
+    // The store keeps its locks under such keys.
+    if key.starts_with('\0') {
+        return Err(Error::new(Code::InvalidKey, format!("{field}: must not begin with NUL")));
+    }
+    Ok(key.into_owned())
+}

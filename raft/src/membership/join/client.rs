@@ -1,4 +1,7 @@
 //! The joining node's side of the [protocol](crate::membership::join).
+//!
+//! This module and `bootstrap` import each other. A node that finds an existing cluster while it bootstraps
+//! joins it instead, and both then report their progress and errors in the same way.
 
 use std::sync::Arc;
 use std::time::Duration;

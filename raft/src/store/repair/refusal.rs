@@ -19,8 +19,8 @@ use hearthdb_storage::disk::data_dir::REFUSAL_FILE;
 use hearthdb_storage::disk::marker;
 use tokio::sync::watch;
 
+use crate::store::errors::run_blocking;
 use crate::store::errors::{OpenError, to_open_error};
-use crate::store::startup::storage::run_blocking;
 use crate::transport::handshake::registry::{PeerRegistry, Refusal};
 
 const REGRESSION_MAGIC: &[u8; 8] = b"HEARTHL\x01";

@@ -38,11 +38,12 @@ use tokio::time::Instant;
 use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::store::errors::OpenError;
+use crate::store::errors::run_blocking;
 use crate::store::options::StoreOptions;
 use crate::store::snapshot_stream::{
     error_response, read_manifest, receive_chunks, respond, respond_and_close,
 };
-use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES, run_blocking};
+use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES};
 use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
 use crate::transport::handshake::client::Connection;
 use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};

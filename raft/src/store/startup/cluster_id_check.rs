@@ -9,7 +9,7 @@ use hearthdb_state::types::member_change::quorum;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
 use hearthdb_storage::log::LogStore;
 
-use crate::store::errors::OpenError;
+use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::StoreOptions;
 use crate::store::repair::refusal;
 use crate::store::repair::superseded::{self, ClusterPrecedence, STARTUP_TIMEOUT};
@@ -50,7 +50,7 @@ pub(crate) async fn check(
         let log_dir = data_dir.path().join(LOG_DIR);
         if foreign.is_some()
             && let Ok(Some(logged)) =
-                storage::run_blocking(move || LogStore::stored_membership(&log_dir)).await
+                run_blocking(move || LogStore::stored_membership(&log_dir)).await
             && logged.log_id() > stored.log_id()
         {
             members = identity.current_members(&logged);

@@ -29,7 +29,7 @@ use crate::consensus::state_machine::latest_membership;
 use crate::membership::bootstrap::policy::BootstrapPolicy;
 use crate::membership::bootstrap::{self, Discovery, EmptyNode};
 use crate::store::RaftStore;
-use crate::store::errors::OpenError;
+use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::{self, StoreOptions};
 use crate::store::startup::identity::{LocalNode, StoredIdentity};
 use crate::store::startup::metrics::Metrics;
@@ -127,7 +127,7 @@ impl RaftStore {
 
     async fn detect_crash(&mut self) {
         let data_dir = Arc::clone(&self.data_dir);
-        match storage::run_blocking(move || data_dir.replace_running(true)).await {
+        match run_blocking(move || data_dir.replace_running(true)).await {
             Ok(was_running) => self.started_after_crash = was_running,
             Err(error) => tracing::warn!(%error, "failed to record that the store is running"),
         }

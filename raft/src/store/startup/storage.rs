@@ -9,7 +9,6 @@ use futures_util::future::BoxFuture;
 use hearthdb_state::fs::remove_if_exists;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
-use hearthdb_state::threads;
 use hearthdb_state::types::raft::{LogId, StoredMembership};
 use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
 use hearthdb_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_COPY_DIR, STATE_DIR};
@@ -19,7 +18,8 @@ use hearthdb_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::store::errors::{OpenError, to_open_error};
+use crate::store::errors::OpenError;
+use crate::store::errors::run_blocking;
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;
@@ -199,14 +199,6 @@ fn check_continuity(
 /// See [`check`].
 pub(crate) async fn load_membership(data_dir: Arc<DataDir>) -> Result<StoredMembership, OpenError> {
     run_blocking(move || verify::stored_membership(&data_dir.path().join(STATE_DIR))).await
-}
-
-/// Runs `work` on a blocking thread, and tells corruption from other errors.
-pub(crate) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, OpenError> {
-    let result = threads::blocking::blocking(work).await;
-    result.map_err(|error| OpenError::Storage(io::Error::other(error)))?.map_err(to_open_error)
 }
 
 fn open_log(dir: &Path, registry: &Registry) -> io::Result<LogStore> {

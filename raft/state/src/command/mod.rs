@@ -26,6 +26,7 @@ pub mod index;
 pub mod key;
 pub mod level;
 pub mod nesting;
+pub mod once_key;
 pub mod op;
 pub mod principal;
 pub mod query;

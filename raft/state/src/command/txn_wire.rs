@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use crate::command::key::{Key, KeyRange};
 use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
 use crate::command::nesting;
+use crate::command::once_key::is_once_key;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, RangeQuery};
-use crate::state::once::is_once_key;
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct TxnV1<'a> {

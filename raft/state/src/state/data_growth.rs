@@ -1,10 +1,10 @@
 //! Predicts how an operation changes the size of the data, without applying it.
 
+use crate::command::once_key::is_once_key;
 use crate::command::op::{Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::key_writes::record_bytes;
 use crate::state::memory_growth::internal_value_bytes;
-use crate::state::once::is_once_key;
 
 /// Approximate size in bytes of the internal key of a session or lock queue entry.
 const INTERNAL_ROW_BYTES: usize = 64;

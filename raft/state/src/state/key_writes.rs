@@ -4,12 +4,12 @@ use std::num::NonZeroU64;
 
 use crate::command::index::ROW_INDEXES_MAX;
 use crate::command::key::Key;
+use crate::command::once_key::is_once_key;
 use crate::command::op::{Expiry, PREFIX_KEYS_MAX};
 use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
 use crate::state::memory;
-use crate::state::once::is_once_key;
 use crate::state::record::{ContentType, Metadata, Record};
 use crate::threads::blocking::in_place;
 

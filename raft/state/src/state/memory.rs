@@ -7,7 +7,7 @@
 //! No result of a command depends on these sizes, so they may differ between versions.
 
 use crate::command::key;
-use crate::state::once::is_once_key;
+use crate::command::once_key::is_once_key;
 use crate::state::record::{self, Record};
 use crate::state::terms::TERM_HEADER_BYTES_MAX;
 

@@ -2,11 +2,11 @@
 
 use hearthdb_index::TERM_BYTES_MAX;
 
+use crate::command::once_key::is_once_key;
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::indexes::Indexes;
 use crate::state::memory::{age_list_bytes, indexed_bytes, key_bytes, record_bytes};
-use crate::state::once::is_once_key;
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, Record};
 
 /// Maximum size of a session, lock entry or token without its value, for typical names.

@@ -18,6 +18,9 @@
 //!   delays a result instead of changing it (invariant 3 in `architecture.md`).
 //! - A view includes every entry whose reply was sent before the view was taken, so an acknowledged
 //!   write is visible to all later reads on this node.
+//!
+//! **Imports.** `contents` and the modules of its fields, such as `indexes` and `history`, import each other.
+//! Each of those defines its own data, and the methods of `State` that change it together with the keys.
 
 mod age_writes;
 pub mod ages;

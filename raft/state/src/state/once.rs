@@ -7,37 +7,16 @@
 use imbl::OrdMap;
 
 use crate::command::context::principal_share;
-use crate::command::key::{INLINE_BYTES_MAX, Key};
+use crate::command::once_key::{ONCE_PREFIX, UserHash, user_of};
 use crate::state::contents::State;
 use crate::state::memory;
 use crate::state::record::Record;
 
-/// Followed by the ID of a record.
-const ONCE_PREFIX: &str = "\u{0}hearth/~";
-const ID_BYTES: usize = 13;
-const _: () = assert!(ONCE_PREFIX.len() + ID_BYTES <= INLINE_BYTES_MAX, "a key would allocate");
 /// Size of an entry in [`OnceUsage::by_user`], whose nodes count as half full.
 const USER_ENTRY_BYTES: u64 = 48;
 /// A user may hold this multiple of the free budget. Nobody is thus refused below two thirds of
 /// `idempotency.bytes_max`, which is above the threshold of its alert.
 const USER_SHARE_FACTOR: u64 = 8;
-
-/// The start of an ID.
-type UserHash = [u8; 4];
-
-/// Returns the key of a record. `id` is four bytes of a hash of the user, and nine of the request.
-pub fn once_key(id: [u8; ID_BYTES]) -> Key {
-    [ONCE_PREFIX.as_bytes(), &id].concat().into()
-}
-
-/// Returns whether `key` is the result of [`once_key`].
-pub fn is_once_key(key: &[u8]) -> bool {
-    user_of(key).is_some()
-}
-
-fn user_of(key: &[u8]) -> Option<UserHash> {
-    key.strip_prefix(ONCE_PREFIX.as_bytes())?.first_chunk().copied()
-}
 
 fn record_bytes(key: &[u8], record: &Record) -> u64 {
     memory::key_bytes(key.len(), Some(record.value_bytes()), 0, true)
@@ -118,6 +97,7 @@ mod tests {
     use std::num::NonZeroU64;
 
     use super::*;
+    use crate::command::once_key::{ID_BYTES, once_key};
     use crate::state::history::Changes;
 
     /// The sizes are those in `docs/concepts/exactly-once.md`.

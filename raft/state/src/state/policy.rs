@@ -8,10 +8,10 @@ use imbl::OrdMap;
 use crate::command::accounts::{Accounts, ROOT_ROLE, User};
 use crate::command::context::Fence;
 use crate::command::key::KeyRange;
+use crate::command::once_key::is_once_key;
 use crate::command::op::{Condition, Op, Precondition, Predicate, Txn, TxnOp};
 use crate::command::principal::{Grant, Principal};
 use crate::command::reply::Rejection;
-use crate::state::once::is_once_key;
 
 /// The kind of a request. Every route and RPC declares one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,12 +11,12 @@ use super::*;
 use crate::command::index::{IndexStep, IndexViolation};
 use crate::command::key::KeyRange;
 use crate::command::level::{LEVEL_10, LEVEL_11};
+use crate::command::once_key::once_key;
 use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
 use crate::mvcc::range::RangeRequest;
 use crate::state::indexes::query::IndexState;
 use crate::state::memory_growth::growth_bytes;
-use crate::state::once::once_key;
 use crate::testing::indexes::compare_with_rebuild;
 use crate::testing::seed::seed;
 

@@ -28,15 +28,15 @@ struct Queue {
 }
 
 /// Keeps the next transaction waiting until it is dropped or times out.
-pub(super) type Turn = oneshot::Receiver<()>;
+pub(crate) type Turn = oneshot::Receiver<()>;
 
 impl RetryQueues {
-    pub(super) fn is_busy(&self, key: &str) -> bool {
+    pub(crate) fn is_busy(&self, key: &str) -> bool {
         self.lock().contains_key(key)
     }
 
     /// Waits until an attempt should begin.
-    pub(super) async fn wait(self: &Arc<Self>, progress: &Progress) -> Option<Turn> {
+    pub(crate) async fn wait(self: &Arc<Self>, progress: &Progress) -> Option<Turn> {
         let key = progress.busy_key.as_ref().or(progress.key.as_ref());
         let waiters = key.and_then(|key| Some(self.lock().get(key)?.waiters.len()));
         match (progress.conflicts, waiters) {
