@@ -11,18 +11,33 @@ permissions:
 
 jobs:
   checks:
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
     timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
-        # Without arguments, .ci/run runs every required step.
-        steps: ['', deployment, 'advisories loki platforms']
+        # `.ci/checks/scripts` verifies that these include every required step of .ci/run.
+        include:
+          - {name: static, steps: format features dependencies install scripts links kubernetes lint docs}
+          - {name: test, steps: test simulation}
+          - {name: slow, steps: slow privileged}
+          - {name: clients, steps: browser hosting openapi s3 etcd examples import}
+          - {name: applications, steps: library drill}
+          - {name: deployment, steps: deployment}
+          - {name: other, steps: advisories loki platforms}
     steps:
       - uses: actions/checkout@v5
       - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
+      - uses: Swatinem/rust-cache@v2
+        with:
+          key: ${{ matrix.name }}
+          workspaces: |
+            . -> target
+            . -> target/static
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run ${{ matrix.steps }}
 

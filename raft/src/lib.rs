@@ -56,7 +56,7 @@ mod consensus;
 mod membership;
 mod policy_follower;
 mod recovery;
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod simulation;
 mod store;
 #[cfg(test)]

@@ -3,5 +3,6 @@
 //!
 //! Cargo resolves features for the selected packages only. Without this crate, building one after
 //! the other would recompile tokio, hyper, rustls and everything that depends on them.
-//! Only tokio's test clock is left out, because it must not be in the programs.
+//! tokio's test clock must not be in the programs, so the tests that need it have the feature
+//! `simulation`.
 //! `.ci/checks/features` names any dependency that is missing from the manifest.

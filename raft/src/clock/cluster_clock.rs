@@ -48,7 +48,7 @@ pub(crate) struct BootTime(Duration);
 
 impl BootTime {
     pub(crate) fn now() -> Self {
-        #[cfg(test)]
+        #[cfg(all(test, feature = "simulation"))]
         if let Some(elapsed) = turmoil::sim_elapsed() {
             return Self(elapsed);
         }
@@ -213,7 +213,7 @@ fn offset_lower_bound(clock_ms: u64, at: BootTime) -> i64 {
 
 /// Returns this machine's wall clock in milliseconds since the Unix epoch.
 pub(crate) fn wall_clock_ms() -> u64 {
-    #[cfg(test)]
+    #[cfg(all(test, feature = "simulation"))]
     if let Some(since_epoch) = crate::simulation::wall_clock() {
         return u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX);
     }

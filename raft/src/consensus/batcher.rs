@@ -467,6 +467,7 @@ async fn next_completed(
 mod tests {
     use hearthdb_state::command::Command;
     use hearthdb_state::command::op::Op;
+    #[cfg(feature = "simulation")]
     use tokio::time::advance;
 
     use super::*;
@@ -506,14 +507,16 @@ mod tests {
     }
 
     /// Completes a batch of `commands` that took `latency_ms`, of which `sync_ms` was the sync.
+    #[cfg(feature = "simulation")]
     fn complete(queue: &mut Queue, commands: usize, latency_ms: u64, sync_ms: u64) {
         let [latency, sync] = [latency_ms, sync_ms].map(Duration::from_millis);
         queue.finish_batch(commands, 0);
         queue.record_success(Instant::now() - latency, commands, sync);
     }
 
+    #[cfg(feature = "simulation")]
     #[tokio::test(start_paused = true)]
-    async fn batches_overlap_between_distant_members_until_one_is_overdue() {
+    async fn simulated_batches_overlap_between_distant_members_until_one_is_overdue() {
         for (latency_ms, batches) in [(1, 2), (40, 21)] {
             let mut queue = Queue::default();
             push(&mut queue, 1, 10);
@@ -530,8 +533,9 @@ mod tests {
         }
     }
 
+    #[cfg(feature = "simulation")]
     #[tokio::test(start_paused = true)]
-    async fn slow_sync_waits_for_clients_only_while_they_return() {
+    async fn simulated_slow_sync_waits_for_clients_only_while_they_return() {
         let mut queue = Queue::default();
         push(&mut queue, 8, 10);
         assert_eq!(start(&mut queue), [8]);

@@ -7,11 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::command::op::Op;
-use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_state::types::member::Member;
 use prometheus::Registry;
 use tokio::time::sleep;
 
-use crate::membership::reconfiguration::MembershipOptions;
 use crate::simulation::clients::{self, now};
 use crate::simulation::cluster::{Cluster, Name, Workload};
 use crate::simulation::operator;
@@ -20,6 +19,7 @@ use crate::simulation::world::{NODES, run_script_tasks};
 use crate::store::RaftStore;
 use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
+use crate::store::test_options::test_options;
 use crate::transport::socket::tcp::TcpListener;
 
 pub(super) const PORT: u16 = 7000;
@@ -148,51 +148,10 @@ fn configure(name: Name, cluster: &Cluster) -> StoreOptions {
 }
 
 pub(crate) fn options(name: &str, disk: &Path) -> StoreOptions {
+    let member = |name: &&str| Member::new(*name, format!("{name}:{PORT}"));
     StoreOptions {
-        application: None,
-        name: name.to_owned(),
-        data_dir: disk.to_owned(),
-        initial_cluster: NODES
-            .iter()
-            .map(|name| Member::new(*name, format!("{name}:{PORT}")))
-            .collect(),
+        initial_cluster: NODES.iter().map(member).collect(),
         peer_advertise: format!("{name}:{PORT}"),
-        bootstrap: Default::default(),
-        peer_security: None,
-        join: Vec::new(),
-        replace: None,
-        members: MembershipOptions {
-            role: MemberRole::Voter,
-            auto_promote: true,
-            promote_lag_entries: 100,
-            remove_dead_after: None,
-        },
-        http_advertise: format!("{name}:80"),
-        heartbeat_interval: Duration::from_millis(100),
-        election_timeout_min: Duration::from_millis(300),
-        election_timeout_max: Duration::from_millis(600),
-        request_timeout: Duration::from_secs(2),
-        data_bytes_max: 1 << 20,
-        memory_bytes_max: 1 << 30,
-        disk_free_min: 0,
-        stall_timeout: Duration::from_secs(2),
-        proposals_max: 1000,
-        // Checkpoint often enough that restarted nodes find the leader's log purged.
-        checkpoint_commands: 100,
-        checkpoint_bytes: 8 << 20,
-        checkpoint_interval: Duration::from_secs(5),
-        log_keep_bytes: 8 << 10,
-        log_catch_up_bytes: 1 << 20,
-        idempotency_window: Duration::from_secs(600),
-        idempotency_bytes_max: 1 << 20,
-        idempotency_keys_max: 100_000,
-        verify_interval: Duration::ZERO,
-        // Small enough that values are read from their files.
-        cache_bytes: 4 << 10,
-        scrub_interval: Duration::from_secs(5),
-        // Compact several times during a simulation, so that value files are collected.
-        history_retention: Duration::from_secs(5),
-        history_bytes_max: 1 << 20,
-        tracer: None,
+        ..test_options(name, disk)
     }
 }

@@ -343,12 +343,12 @@ pub(super) fn watch_leadership(
     (receiver, task)
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn retry_is_delayed_after_raft_has_failed() {
+    async fn simulated_retry_is_delayed_after_raft_has_failed() {
         let (mut closed, started) = (watch::channel(Leadership::default()).1, Instant::now());
         wait_for_change(&mut closed, RETRY_DELAY).await;
         assert_eq!(started.elapsed(), RETRY_DELAY);

@@ -212,4 +212,6 @@ impl RaftStore {
 }
 
 #[cfg(test)]
+pub(crate) mod test_options;
+#[cfg(test)]
 mod tests;

@@ -9,7 +9,7 @@ use hearthdb_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, 
 use prometheus::Registry;
 
 use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
-use crate::simulation;
+use crate::store::test_options::test_options;
 use crate::transport::handshake::client::ConnectError;
 use crate::transport::handshake::message::Channel;
 use crate::transport::socket::tcp::TcpListener;
@@ -44,12 +44,11 @@ async fn upgrade_raises_feature_level_durably() {
     .unwrap();
     let open = async || {
         let options = StoreOptions {
-            initial_cluster: Vec::new(),
             peer_advertise: "h:1".into(),
             http_advertise: String::new(),
             request_timeout: TIMEOUT,
             stall_timeout: TIMEOUT,
-            ..simulation::node::options("n1", dir.path())
+            ..test_options("n1", dir.path())
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
@@ -84,10 +83,9 @@ async fn node_that_calls_itself_is_not_refused_as_a_copy() {
     let origin = crate::ClusterOrigin::Operator;
     staged.commit(member, origin, State::default(), TokenPolicy::Drop).await.unwrap();
     let options = StoreOptions {
-        initial_cluster: Vec::new(),
         peer_advertise: address.clone(),
         stall_timeout: TIMEOUT,
-        ..simulation::node::options("n1", dir.path())
+        ..test_options("n1", dir.path())
     };
     let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
 

@@ -224,6 +224,7 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: waits for a replacement"]
 async fn node_with_lost_disk_replaces_itself_under_new_id() {
     let disks = ["n1", "n2", "n3"].map(NodeDir::new);
     let ([n1, n2, n3], [n1_address, ..]) = three_voters(&disks).await;

@@ -74,6 +74,7 @@ fn remove(path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: removes every file in turn"]
 async fn missing_file_is_reported_or_harmless() {
     let dir = TempDir::new().unwrap();
     let store = open(dir.path()).await.unwrap();
@@ -231,6 +232,7 @@ async fn check_new_cluster(dir: &Path, cluster: &NewCluster, value: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: needs a large store"]
 async fn small_values_of_a_large_store_stay_on_disk() {
     let dir = TempDir::new().unwrap();
     let [source, backup, restored] = ["source", "backup", "new"].map(|name| dir.path().join(name));

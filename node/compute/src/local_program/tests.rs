@@ -266,8 +266,9 @@ async fn no_descriptor_is_inherited() {
     assert!(pipe.starts_with("pipe:"), "{listing}");
 }
 
+#[cfg(feature = "simulation")]
 #[tokio::test]
-async fn timeout_kills_program_and_children() {
+async fn simulated_timeout_kills_program_and_children() {
     let (script, config) = ForkingScript::new("wait");
     let timeout = Duration::from_secs(3600);
     let fixture = Fixture::new(LocalProgramConfig { timeout, ..config });

@@ -207,6 +207,7 @@ fn fetch_document(node: &TestNode) -> OpenApiDocument {
 }
 
 #[test]
+#[ignore = "slow: sends many generated requests"]
 fn parameter_validation_matches_schema() {
     let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
     let node = TestNode::start_ready(&flags);
@@ -372,6 +373,7 @@ fn valid_bodies() -> Vec<(&'static str, &'static str, Value)> {
 }
 
 #[test]
+#[ignore = "slow: sends many generated requests"]
 fn body_validation_matches_schema() {
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/tokens.toml");
     let node = TestNode::start_ready(&["--security-tokens", tokens]);

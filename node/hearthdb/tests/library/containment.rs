@@ -102,6 +102,7 @@ async fn store_only_runs_no_code_of_the_application() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for the watchdog"]
 async fn a_blocked_node_gives_up_its_jobs_and_its_readiness_unless_it_is_the_last() {
     let gate = Gate::default();
     let _closed = gate.close();
@@ -138,6 +139,7 @@ async fn a_blocked_node_gives_up_its_jobs_and_its_readiness_unless_it_is_the_las
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for the watchdog"]
 async fn a_busy_node_is_not_blocked() {
     let work = async || std::thread::sleep(Duration::from_millis(400));
     let cluster = start(1, serving(Router::new().route("/", get(work))), &[]).await;
@@ -182,6 +184,7 @@ async fn a_job_that_blocks_its_node_stays_off_the_others() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for the watchdog"]
 async fn a_job_that_spawns_what_blocks_its_node_spares_the_last_one() {
     logs::collect();
     let gate = Gate::default();
@@ -199,6 +202,7 @@ async fn a_job_that_spawns_what_blocks_its_node_spares_the_last_one() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for a crash to be noticed"]
 async fn after_a_crash_no_queue_starts_a_job_even_on_a_full_store() {
     const JOBS: Queue<()> = Queue::new("bystander");
     logs::collect();
@@ -246,6 +250,7 @@ async fn after_a_crash_no_queue_starts_a_job_even_on_a_full_store() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for three crashes"]
 async fn a_job_fails_after_three_crashes() {
     const JOBS: Queue<()> = Queue::new("crashing").backoff(Duration::from_millis(1));
     let (sender, mut attempts) = mpsc::unbounded_channel();

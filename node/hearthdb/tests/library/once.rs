@@ -176,6 +176,7 @@ async fn duplicates_have_one_effect_across_nodes_and_crashes() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for requests to time out"]
 async fn unknown_outcome_is_retryable_only_if_every_write_is_deduplicated() {
     let cases = [("POST /", &["a"][..], true), ("POST /", &[], false), ("PUT /", &["b"], false)];
     async fn slow(barrier: Extension<Arc<Barrier>>, Once(once, ()): Once) -> Result<()> {

@@ -266,6 +266,7 @@ async fn a_job_commits_once_although_its_nodes_pause_and_crash() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for a crash to be noticed"]
 async fn a_repeated_attempt_backs_off_after_a_crash_but_not_after_a_shutdown() {
     let (app, mut attempts) = controlled(JOBS.attempts(9).backoff(HOUR), 1);
     let mut cluster = start(1, app, &["--shutdown-timeout=8s"]).await;

@@ -69,6 +69,7 @@ async fn former_instance_cannot_commit() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for sessions to expire"]
 async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
     let (app, mut instances) = reporting_app();
     let mut cluster = Cluster::start_with(3, app, config(["--request-timeout=50s"])).await.unwrap();

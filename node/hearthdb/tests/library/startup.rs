@@ -87,6 +87,7 @@ async fn failed_setup_is_reported_with_its_error() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for a locked directory"]
 async fn unusable_data_directories_have_distinct_kinds() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let error = failure(empty_app(), single_node(&file)).await;

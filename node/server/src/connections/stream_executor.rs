@@ -184,8 +184,9 @@ mod tests {
     }
 
     /// The clock is paused, so the time slice does not end.
+    #[cfg(feature = "simulation")]
     #[tokio::test(start_paused = true)]
-    async fn streams_that_wake_themselves_share_a_turn_of_the_connection() {
+    async fn simulated_streams_that_wake_themselves_share_a_turn_of_the_connection() {
         let (mut streams, executor) = StreamSet::new(true);
         let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
         for _ in 0..16 {

@@ -106,7 +106,7 @@ async fn pause(duration: Duration, ordinary_writes: impl Fn() -> u64) {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use futures_util::future::join_all;
     use tokio::time::sleep;
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn bulk_requests_pause_only_during_ordinary_writes() {
+    async fn simulated_bulk_requests_pause_only_during_ordinary_writes() {
         for (share_percent, writes_per_ms, expected_starts_ms) in [
             (10, 0, [0, 0, 0]),
             (100, 1, [0, 0, 0]),

@@ -5,7 +5,7 @@ mod admin;
 mod backup_download;
 pub(crate) mod history;
 mod idempotent_write;
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 pub(crate) mod introspection;
 pub(super) mod read;
 mod readiness;

@@ -106,6 +106,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow: tries every partition"]
     fn leadership_ends_at_a_node_that_serves_every_connected_majority() {
         for size in 3..=5 {
             let pairs: Vec<_> = (0..size).flat_map(|a| (0..a).map(move |b| (a, b))).collect();

@@ -52,7 +52,7 @@ impl Endpoint {
     }
 
     async fn dial_each_address(&self) -> io::Result<TcpStream> {
-        #[cfg(test)]
+        #[cfg(all(test, feature = "simulation"))]
         if turmoil::in_simulation() {
             return TcpStream::connect(self.address.as_str()).await;
         }
@@ -96,12 +96,12 @@ impl Endpoint {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn keeps_the_address_until_a_lookup_returns_another() {
+    async fn simulated_keeps_the_address_until_a_lookup_returns_another() {
         let endpoint = Endpoint::new("n1:1");
         let resolve = async |delay_s, port: Option<u16>| {
             let lookup = async move {

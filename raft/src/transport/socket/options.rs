@@ -21,7 +21,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(5);
 /// for `send_timeout` is also disconnected, because the kernel cannot distinguish it from a dead
 /// one (tcp(7), `TCP_USER_TIMEOUT`).
 pub(crate) fn configure_socket(stream: &TcpStream, send_timeout: Duration) -> io::Result<()> {
-    #[cfg(test)]
+    #[cfg(all(test, feature = "simulation"))]
     let Some(stream) = stream.socket() else {
         return Ok(());
     };

@@ -90,6 +90,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    #[cfg(feature = "simulation")]
     use futures_util::future::join_all;
     use tokio::sync::Semaphore;
 
@@ -129,8 +130,9 @@ mod tests {
         assert_eq!(requests.load(Ordering::SeqCst), 2);
     }
 
+    #[cfg(feature = "simulation")]
     #[tokio::test(start_paused = true)]
-    async fn distant_requests_overlap_but_never_serve_a_later_caller() {
+    async fn simulated_distant_requests_overlap_but_never_serve_a_later_caller() {
         const ROUND_TRIP: Duration = Duration::from_millis(40);
         let request = || async { (Instant::now(), tokio::time::sleep(ROUND_TRIP).await).0 };
         let coalescer = &Coalescer::pipelined(request, |_| true);

@@ -73,12 +73,12 @@ impl Pipeline {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn requests_overlap_only_while_they_queue_little() {
+    async fn simulated_requests_overlap_only_while_they_queue_little() {
         // Latencies that repeat for ten seconds each, and the resulting spacing in milliseconds.
         let (mut pipeline, ms) = (Pipeline::default(), Duration::from_millis);
         assert_eq!(pipeline.overlap_at(1, ms(0)), None);

@@ -48,6 +48,7 @@ async fn compute_needs_no_quorum() {
 /// Between fork and exec, a child holds all of the node's file descriptors, including its listening
 /// sockets and its lock. This must not prevent the node from restarting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: kills a node repeatedly"]
 async fn restarts_after_kill_while_spawning_programs() {
     let lock = tempfile::NamedTempFile::new().unwrap();
     let flags = [&local_program_lock_flag(lock.path()), "--compute-local-program-pool=0"];

@@ -122,6 +122,7 @@ async fn no_writer_bypasses_an_index_and_a_backup_keeps_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow: reads thousands of keys"]
 async fn a_remote_query_restarts_a_closure_only_if_its_snapshot_would_be_inconsistent() {
     let cluster = start_cluster(Options::new(1)).await;
     let (store, http) = (build_index(&cluster, IndexState::Ready).await.store(), cluster.client(0));

@@ -14,6 +14,7 @@ const CLIENTS: usize = 8;
 const RESTARTS: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow: restarts every node under load"]
 async fn rolling_restart_causes_no_failed_requests() {
     // A request may arrive while a slow disk delays the next leader. It should wait rather than be
     // rejected.

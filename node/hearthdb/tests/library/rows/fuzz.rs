@@ -190,6 +190,7 @@ async fn check_update(store: &Store, row: &RowType, rng: &mut StdRng) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow: tries many generated rows"]
 async fn every_accepted_put_reads_back_as_it_was_given() {
     let cluster = start(1, empty_app, &[]).await;
     for (stream, row) in (0..).zip(row_types()) {

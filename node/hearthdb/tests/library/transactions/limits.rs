@@ -76,6 +76,7 @@ async fn reads() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "slow: needs over 100,000 keys"]
 async fn deleted_keys_and_read_bytes() -> Result<()> {
     let cluster = start(1, empty_app, &[]).await;
     let store = cluster.store(0);

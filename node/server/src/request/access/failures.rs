@@ -72,12 +72,12 @@ impl FailureLimiter {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn counts_distinct_secrets_for_each_name_and_network() {
+    async fn simulated_counts_distinct_secrets_for_each_name_and_network() {
         let limiter = FailureLimiter::default();
         let admits = |name, address: &str, secret: usize| {
             limiter.record((Some(name), address.parse().unwrap()), &secret.to_le_bytes()).is_ok()

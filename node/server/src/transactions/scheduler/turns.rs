@@ -177,12 +177,12 @@ impl TurnGrants {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_turn_lasts_until_it_ends_or_is_no_longer_renewed() {
+    async fn simulated_a_turn_lasts_until_it_ends_or_is_no_longer_renewed() {
         for (renewals, is_ended, expected_ms) in [(0, true, 0), (0, false, 300), (5, false, 800)] {
             let grants = TurnGrants::default();
             let started = Instant::now();

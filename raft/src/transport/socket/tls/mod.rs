@@ -194,7 +194,7 @@ impl PeerSecurity {
 /// # Errors
 /// Returns connection errors, and fails if the caller cannot be authenticated.
 #[cfg_attr(
-    not(test),
+    not(all(test, feature = "simulation")),
     expect(unused_mut, reason = "peeking at a simulated connection requires mutable access")
 )]
 pub(crate) async fn accept(

@@ -18,6 +18,7 @@ fn append_once(state: &mut State, clock_ms: u64, key: &str) -> CommittedWrite {
 }
 
 #[test]
+#[ignore = "slow: needs over 100,000 keys"]
 fn oversized_prefix_delete_removes_nothing() {
     let delete_prefix = |prefix: &str| Op::DeletePrefix { prefix: prefix.into() };
 

@@ -64,6 +64,7 @@ fn write_base(path: &Path, put_items: impl Fn(&mut dyn FnMut(ItemV2<'_>))) -> f6
 
 /// Each row must be written only once, and no length of keys may produce an oversized page.
 #[test]
+#[ignore = "slow: writes large bases"]
 fn avoids_blob_files_and_write_amplification() {
     // The second case fills an index page with the longest separators. In the third, all keys
     // share one row. In the fourth, only their first bytes differ.

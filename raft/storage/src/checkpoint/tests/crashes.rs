@@ -85,6 +85,7 @@ fn checkpoint_is_atomic() {
 }
 
 #[test]
+#[ignore = "slow: crashes at every step"]
 fn compaction_preserves_state_at_every_step() {
     let (dir, checkpoints) = create();
     let mut state = large_state();

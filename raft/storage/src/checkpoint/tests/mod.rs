@@ -393,6 +393,7 @@ fn compaction_stops_at_already_compacted_range() {
 
 /// Ranges grow and shrink, and only some of them are compacted before the next change.
 #[test]
+#[ignore = "slow: compacts many bases"]
 fn partial_compaction_loses_no_data() {
     const RUNS: usize = 20;
     const CHANGES: usize = 25;
@@ -437,6 +438,7 @@ fn rejects_writes_after_close() {
 /// Startup detects corruption of any file, names the file, and does not modify it. Of a value file,
 /// it verifies only the size and the index.
 #[test]
+#[ignore = "slow: damages every file in turn"]
 fn detects_and_names_corrupt_files() {
     let (dir, checkpoints) = create();
     let mut state = large_state();

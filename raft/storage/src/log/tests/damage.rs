@@ -8,6 +8,7 @@ use super::*;
 /// Only a torn tail is discarded. A flipped bit anywhere, including in the preallocated zeros, is
 /// detected when the log is opened, and the file is left unchanged.
 #[tokio::test]
+#[ignore = "slow: flips every bit in turn"]
 async fn bit_flip_is_never_mistaken_for_torn_write() {
     let (dir, mut log) = create_log(&LogOptions::default());
     log.save_vote(&Vote::new_committed(1, 2)).await.unwrap();
