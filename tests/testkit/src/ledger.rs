@@ -32,7 +32,7 @@ use crate::{Cluster, seed, wait};
 pub const SERIES: [(&str, u64); 4] = [("key", 0), ("key", 8), ("range", 0), ("index", 0)];
 const CLIENTS_PER_SERIES: usize = 3;
 /// The pause before each request, so that other clients get their share of a small machine.
-const PAUSE: Duration = Duration::from_millis(50);
+const PAUSE: Duration = Duration::from_millis(100);
 /// Maximum time for the last requests, and then for their jobs, once the faults have ended.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(90);
 

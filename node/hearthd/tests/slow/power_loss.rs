@@ -245,7 +245,9 @@ async fn acknowledged_writes_survive_power_loss() {
     let options = Options {
         power_loss: Some(DirectorySemantics::Strict),
         ledger: true,
-        ..Options::default().flags(FREQUENT_CHECKPOINT_FLAGS)
+        ..Options::default()
+            .flags(FREQUENT_CHECKPOINT_FLAGS)
+            .flags(["--compute-local-program-pool=0"])
     };
     let mut trial = Trial::new(options, seed::rng(0)).unwrap();
     for (phase, loss, target) in [

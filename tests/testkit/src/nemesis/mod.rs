@@ -67,8 +67,10 @@ const DELAY_MS: std::ops::Range<u64> = 5..300;
 const CLOCK_SKEW_SECONDS_MAX: i64 = 86_400;
 /// Timeout for a leadership transfer, which cannot complete without a quorum.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Server flags for frequent checkpoints and scrubs.
-const FLAGS: [&str; 3] = [
+/// Server flags for frequent checkpoints and scrubs. No client uses the compute endpoints.
+const FLAGS: [&str; 5] = [
+    "--compute-cpu-pool=0",
+    "--compute-local-program-pool=0",
     misbehaving::HEARTBEAT_FLAG,
     "--storage-checkpoint-interval=3s",
     "--storage-scrub-interval=2s",
