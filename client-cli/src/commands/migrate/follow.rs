@@ -58,6 +58,7 @@ pub(super) async fn follow(
     // events, so it is read after the last synchronization.
     migration.leases.synchronize_all().await?;
     let last_revision = migration.source.revision().await?;
+    follower.check_lag().await?;
     while follower.position.complete < follower.position.newest.max(last_revision) {
         follower.receive_or_poll().await?;
     }
