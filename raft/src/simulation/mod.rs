@@ -126,7 +126,7 @@ const SEED_VAR: &str = "HEARTH_SIMULATION";
 const LOG_VAR: &str = "HEARTH_SIMULATION_LOG";
 /// Starts each line in which a child process reports how often it checked an invariant.
 const COUNT_PREFIX: &str = "checks of ";
-/// Number of seeds that are certain to exercise every invariant. The default tier runs that many.
+/// Number of seeds that are certain to exercise every invariant. CI runs that many.
 const SEEDS_MIN: u64 = Procedure::ALL.len() as u64;
 /// Number of lines that are shown from the end of a failed seed's output.
 const FAILURE_LINES: usize = 80;

@@ -423,8 +423,16 @@ fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
 pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<InvalidSetting> {
     let mut warnings = Vec::new();
     let mut warn = |key, reason: String| warnings.push(InvalidSetting { key, reason });
-    let renamed =
-        ["hearth_node", "hearth_raft", "hearth_state", "hearth_stor", "hearth_http", "hearth_etcd"];
+    let renamed = [
+        "hearth_node",
+        "hearth_raft",
+        "hearth_state",
+        "hearth_stor",
+        "hearth_http",
+        "hearth_etcd",
+        "hearth_compute",
+        "hearth_monitoring",
+    ];
     if let Some(old) = s
         .log_level
         .split(',')

@@ -58,7 +58,6 @@ async fn read(client: &Client, highest: &HighestEtag) -> Result<bool> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc/net/tcp")]
 #[ignore = "slow: causes several failovers under load"]
 async fn reads_are_never_stale_while_leaders_are_paused_and_killed() {
     let mut cluster = start_cluster(Options::default().flags(["--request-timeout=1s"])).await;

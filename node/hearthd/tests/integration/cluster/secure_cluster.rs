@@ -175,7 +175,6 @@ async fn wait_for_read_access(clients: &[Client], can_read: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: several loopback addresses")]
 #[ignore = "slow: rotates credentials under load"]
 async fn rotates_all_credentials_without_client_errors() {
     let cluster = SecureCluster::start();
