@@ -259,7 +259,7 @@ impl Call {
         if matches!(op, Op::Txn(_)) {
             context.read_bytes_max = LARGE_TXN_READ_BYTES_MAX;
         }
-        let permit = self.listener.scheduler.admit(&self.node, op).await;
+        let permit = self.listener.scheduler.schedule_api_write(&self.node, op).await;
         let written = self.caller.write(op, &mut context, None).await?;
         drop(permit);
         store.wait_for_revision(written.revision).await?;

@@ -68,8 +68,8 @@ pub struct Progress {
     pub run_time: Duration,
     /// A key that the transaction is going to write.
     pub key: Option<String>,
-    /// Whether an earlier attempt has ended with [`CommitOutcome::Busy`].
-    pub is_queued: bool,
+    /// The number of earlier attempts that have ended with [`CommitOutcome::Busy`].
+    pub refusals: u32,
     /// The key or prefix that most likely caused the conflict of the previous attempt.
     pub busy_key: Option<String>,
 }
@@ -111,14 +111,15 @@ pub trait Attempt: Send + Sync {
 
 /// The end of an [`Attempt`]. Unless it has committed, it is certain that its operations were not
 /// applied, and never will be.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommitOutcome {
     /// The reads were valid, and the operations were applied.
     Committed,
     /// Another writer has changed something that the attempt has read.
     Conflict,
-    /// The attempt would have overtaken transactions that are queued for a key.
-    Busy,
+    /// The attempt would have overtaken transactions that are queued. This is the key for which it
+    /// competes with them, if it has read one.
+    Busy(Option<String>),
 }
 
 /// The reads that a commit validates.

@@ -58,13 +58,13 @@ impl Attempt for RemoteAttempt {
     fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {
         Box::pin(async move {
             let client = &self.store.0;
-            let is_busy = |key: &str| client.retry_queues.is_busy(key);
+            let keys = commit.reads.keys.iter().map(|(key, _)| key);
+            let mut read = keys.chain(commit.reads.ranges.iter().map(|(range, _)| &range.prefix));
             if self.turn.is_none()
-                && (commit.reads.keys.iter().any(|it| is_busy(&it.0))
-                    || commit.reads.ranges.iter().any(|it| is_busy(&it.0.prefix)))
+                && let Some(key) = read.find(|key| client.retry_queues.is_busy(key))
             {
                 // It would otherwise starve the transactions that wait.
-                return Ok(CommitOutcome::Busy);
+                return Ok(CommitOutcome::Busy(Some(key.clone())));
             }
             let revision = self.snapshot.revision().await;
             let mut txn = self.to_txn(commit, revision);

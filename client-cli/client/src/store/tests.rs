@@ -12,7 +12,7 @@ fn progress(conflicts: u32) -> Progress {
         conflicts,
         run_time: Duration::ZERO,
         key: Some("k".into()),
-        is_queued: false,
+        refusals: 0,
         busy_key: None,
     }
 }

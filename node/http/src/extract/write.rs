@@ -96,7 +96,7 @@ impl WriteOptions {
             age: self.idempotency_key_age,
             sent_at: self.sent_at,
         });
-        let _permit = self.wait_for_turn(caller, op).await;
+        let _permit = self.schedule(caller, op).await;
         let written = caller.write(op, &mut self.context, idempotency).await?;
         let mut headers = data_headers(caller.store().await?, written.revision);
         if written.replayed {
@@ -127,12 +127,12 @@ impl WriteOptions {
             age: self.idempotency_key_age,
             sent_at: self.sent_at,
         });
-        let _permit = self.wait_for_turn(caller, op).await;
+        let _permit = self.schedule(caller, op).await;
         caller.write_admitted(op, &self.context, idempotency).await
     }
 
-    async fn wait_for_turn(&self, caller: &Caller, op: &Op) -> Option<WritePermit> {
-        self.scheduler.as_ref()?.admit(&caller.node, op).await
+    async fn schedule(&self, caller: &Caller, op: &Op) -> Option<WritePermit> {
+        self.scheduler.as_ref()?.schedule_api_write(&caller.node, op).await
     }
 }
 

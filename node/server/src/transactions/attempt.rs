@@ -18,8 +18,11 @@ use crate::transactions::read::{page_bytes, read_entries, read_entry};
 use crate::transactions::scheduler::round::Slot;
 use crate::transactions::setup;
 
-/// Maximum number of pending writes in the ranges that an attempt counts. Each adds two conditions.
-const COUNTED_PENDING_KEYS_MAX: usize = 32;
+/// The revision of a pending write. It is not known yet, but is newer than any other.
+const PENDING_REVISION: u64 = u64::MAX;
+/// The number of pending writes that an attempt may have read when it counts another. Each adds up to
+/// two conditions.
+const PENDING_READS_MAX: usize = 32;
 
 pub(super) struct LocalAttempt {
     pub(super) store: Arc<LocalStore>,
@@ -45,14 +48,14 @@ impl LocalAttempt {
         let caller = store.caller().await?;
         let node = &caller.node;
         let slot =
-            setup::outlast_outage(node, || store.scheduler.schedule(node, &progress)).await?;
+            setup::retry_during_setup(node, || store.scheduler.schedule(node, &progress)).await?;
         let (permit, view) = match &slot {
             Some(slot) => (None, slot.view.clone()),
             None => {
                 let permit = caller.admit(Work::Read).await?;
                 let read =
                     || async { Ok(RaftStore::linearizable_view(caller.store().await?).await?) };
-                (Some(permit), setup::outlast_outage(node, read).await?)
+                (Some(permit), setup::retry_during_setup(node, read).await?)
             }
         };
         caller.check()?;
@@ -95,7 +98,7 @@ impl LocalAttempt {
             if let Some(value) = slot.pending.get(key) {
                 self.pending_reads.fetch_add(1, Ordering::Relaxed);
                 self.store.scheduler.mark_busy(range);
-                return Ok(value.map(|value| backend::entry((), value, u64::MAX, None)));
+                return Ok(value.map(|value| backend::entry((), value, PENDING_REVISION, None)));
             }
         }
         read_entry(&self.caller, (), self.view.pin(key)).await
@@ -154,7 +157,7 @@ impl LocalAttempt {
         let mut inserts = 0;
         for (key, value) in slot.pending.range(&request.range) {
             let reads = self.pending_reads.fetch_add(1, Ordering::Relaxed);
-            if !request.count || reads >= COUNTED_PENDING_KEYS_MAX {
+            if !request.count || reads >= PENDING_READS_MAX {
                 return Err(slot.defer());
             }
             inserts += i64::from(value.is_some()) - i64::from(self.view.get(key).is_some());

@@ -57,6 +57,7 @@ impl Attempt for LocalAttempt {
         Ok(once::read_record(&self.view, self.once_key.get_or_init(|| once_key(request.id))))
     }
 
+    /// A query that came before its index was ready is not final either: see [`commit::commit`].
     fn is_speculative(&self) -> bool {
         self.pending_reads.load(Ordering::Relaxed) > 0
             || self.awaits_indexes.load(Ordering::Relaxed)

@@ -11,7 +11,8 @@ use crate::request::problem::{Code, Problem};
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::convert::{to_range, to_txn_op};
 use crate::transactions::local_store::WriteKind;
-use crate::transactions::read_set::{guarded_keys, to_conditions};
+use crate::transactions::read_set::{read_keys_of, to_conditions};
+use crate::transactions::scheduler::Scheduler;
 use crate::transactions::{once, setup};
 
 pub(super) async fn commit(
@@ -30,9 +31,18 @@ pub(super) async fn commit(
     let writes = commit.operations.iter().map(written_keys);
     if attempt.store.scheduler.must_queue(attempt.slot.as_ref(), attempt.started.elapsed(), writes)
     {
-        return Ok(CommitOutcome::Busy);
+        return Ok(CommitOutcome::Busy(busy_key(&attempt.store.scheduler, &commit)));
     }
     send(attempt, commit).await
+}
+
+/// Returns a busy key that `commit` both reads and writes. Two such commits would conflict.
+fn busy_key(scheduler: &Scheduler, commit: &Commit) -> Option<String> {
+    let is_written = |key: &str| {
+        commit.operations.iter().any(|operation| written_keys(operation).contains(key.as_bytes()))
+    };
+    let mut read = commit.reads.keys.iter().map(|(key, _)| key);
+    read.find(|key| scheduler.is_busy(key) && is_written(key)).cloned()
 }
 
 /// Fails unless the principal may make every write. New jobs are written as the application.
@@ -68,7 +78,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         (None, false) => WriteKind::Plain,
         (None, true) => WriteKind::Validation,
     };
-    let guarded = if slot.is_some() { guarded_keys(&reads)? } else { Vec::new() };
+    let read_keys = if slot.is_some() { read_keys_of(&reads)? } else { Vec::new() };
     let mut txn = Txn {
         conditions: to_conditions(reads, &view, slot.as_ref().map(|slot| &*slot.pending)),
         then: operations.into_iter().map(to_txn_op).collect(),
@@ -79,7 +89,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     if let Some(key) = once_key.into_inner() {
         once::add_record(&caller, &mut txn, key, once_record).await?;
     }
-    match store.send(caller, Op::Txn(txn), kind, slot, guarded).await {
+    match store.send(caller, Op::Txn(txn), kind, slot, read_keys).await {
         Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
         Ok(_) => Ok(CommitOutcome::Committed),
         // The record keeps a repetition of the request from being applied again.
@@ -103,7 +113,7 @@ fn written_keys(operation: &Operation) -> KeyRange {
 
 /// A worker's batch is never bulk for its number of rows. Ordinary writes add the jobs, so a worker
 /// that gave way to them would fall behind for as long as they last.
-pub(super) fn cost(commit: &Commit) -> Cost {
+fn cost(commit: &Commit) -> Cost {
     let is_move = |key: &String| key.starts_with(QUEUE_PREFIX) && !commit.enqueued.contains(key);
     let costs = commit.operations.iter().map(|operation| match operation {
         Operation::Put { key, value, .. } if is_move(key) => {

@@ -97,20 +97,17 @@ impl LocalStore {
     ) -> Result<Written, Problem> {
         let handler = HANDLER_STORE.try_with(Arc::clone).ok();
         let counts = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
-        let count = match kind {
-            WriteKind::Plain => Some(&counts.other),
-            WriteKind::ExactlyOnce => Some(&counts.once),
-            WriteKind::Validation => None,
-        };
+        let count = if kind == WriteKind::ExactlyOnce { &counts.once } else { &counts.other };
+        let writes = usize::from(kind != WriteKind::Validation);
         // Counted first, because the handler may drop this future, or fail while it is pending.
-        count.map(|count| count.fetch_add(1, Ordering::Relaxed));
+        count.fetch_add(writes, Ordering::Relaxed);
         let result = write.await;
         let has_no_effect = match &result {
             Ok(written) => written.is_conflict,
             Err(problem) => problem.outcome() == Outcome::NotApplied,
         };
         if has_no_effect {
-            count.map(|count| count.fetch_sub(1, Ordering::Relaxed));
+            count.fetch_sub(writes, Ordering::Relaxed);
         }
         result
     }

@@ -11,26 +11,27 @@
 //!
 //! 1. An [`attempt`] takes a linearizable view, and serves all reads of the closure from it. The
 //!    closure's writes are only collected. If there are none, the transaction is complete.
-//! 2. The [`read_set`] becomes conditions: "`stock` is unchanged since revision 17".
+//! 2. The [`read_set`] becomes conditions: "`stock` is unchanged since the view".
 //! 3. The [`commit`] sends the conditions and the writes as one command. The state machine applies
 //!    the writes only if every condition holds, so the transaction takes effect at that log entry.
-//!    If the response is lost, [`write`](mod@write) sends the same command again, with the same
-//!    idempotency key.
+//!    [`write`](mod@write) adds an idempotency key, so the command can be sent again if its response
+//!    is lost.
 //! 4. A condition that does not hold is a *conflict*. The loop in `hearthdb-store`'s
 //!    `transaction/run.rs` then runs the closure again. The client has the same loop.
 //!
 //! If many transactions change one key, most attempts would be wasted, and the slowest would never
 //! succeed. The [`scheduler`] therefore queues them. It only decides when an attempt runs: whatever
-//! it does, step 3 refuses a commit whose reads are stale.
+//! it does, step 3 refuses a commit whose reads are stale. It also restarts an attempt that would
+//! overtake the queue, or that lists keys whose writes are still pending.
 //!
 //! # The other modules
-//! Every call of a `Store` enters at [`backend`], on a [`local_store`]. Those outside a transaction go to
-//! [`read`],
-//! [`write`](mod@write) and [`watch`]. [`once`] adds the record of an exactly-once request to a
-//! commit, and [`setup`] makes calls wait instead of fail while the application starts.
+//! Every call of a `Store` enters at [`backend`], on a [`local_store`]. Those outside a transaction go
+//! to [`read`], [`write`](mod@write) and [`watch`], and [`convert`] translates their arguments.
+//! [`once`] adds the record of an exactly-once request to a commit, and [`setup`] makes calls wait
+//! instead of fail while the application starts.
 //!
 //! # Known shortcomings
-//! All busy keys of a cluster share one queue. A transaction that writes takes one round trip more
+//! All busy keys of a cluster take turns with each other. A transaction that writes takes one round trip more
 //! than a put, for its view.
 
 mod attempt;

@@ -52,7 +52,7 @@ pub(super) async fn read_view(
     let is_local = is_local || revision.is_some();
     let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
     let (view, _) =
-        setup::outlast_outage(&caller.node, || caller.read(consistency, revision)).await?;
+        setup::retry_during_setup(&caller.node, || caller.read(consistency, revision)).await?;
     caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
     Ok(view)
 }

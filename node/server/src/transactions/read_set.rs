@@ -30,7 +30,7 @@ pub(super) fn to_conditions(
             pending_reads.insert(Key::from(key), value);
         } else if conditions.is_empty() {
             // An import may give a key another value with the same revision. A condition on any
-            // range detects that.
+            // range detects that, so only the first key needs one.
             conditions.push(is_unchanged(view, KeyRange::single(key)));
         } else {
             conditions.push(Condition { key: key.into(), predicate: has_revision(revision) });
@@ -69,7 +69,7 @@ fn is_unchanged(view: &State, range: KeyRange) -> Condition {
 }
 
 /// Returns the keys whose writers can cause a conflict. For an index, that is its whole table.
-pub(super) fn guarded_keys(reads: &ReadSet) -> Result<Vec<KeyRange>, Problem> {
+pub(super) fn read_keys_of(reads: &ReadSet) -> Result<Vec<KeyRange>, Problem> {
     let keys = reads.keys.iter().map(|(key, _)| Ok(KeyRange::single(key)));
     let ranges = reads.ranges.iter().map(|(range, _)| match range.definition()? {
         Some(index) => Ok(KeyRange::prefix(index.prefix())),

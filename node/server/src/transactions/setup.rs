@@ -16,19 +16,19 @@ use crate::request::problem::{Code, Outcome, Problem};
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn is_running(node: &NodeState) -> bool {
+fn is_setting_up(node: &NodeState) -> bool {
     node.is_setting_up.load(Ordering::Relaxed) && !node.is_stopping() && !node.store.is_compute_only
 }
 
 /// During the setup, waits until the store is open.
 pub(super) async fn wait_for_store(node: &Weak<NodeState>) {
-    if node.upgrade().is_some_and(|node| is_running(&node) && node.store.get().is_none()) {
+    if node.upgrade().is_some_and(|node| is_setting_up(&node) && node.store.get().is_none()) {
         wait_until_ready(node, &["disk"]).await;
     }
 }
 
 /// Runs `call`. During the setup, repeats it for as long as it fails for lack of a leader.
-pub(super) async fn outlast_outage<T, F>(
+pub(super) async fn retry_during_setup<T, F>(
     node: &NodeState,
     call: impl Fn() -> F,
 ) -> Result<T, Problem>
@@ -42,7 +42,7 @@ where
             Err(problem) => problem,
         };
         let is_outage = matches!(problem.code(), Code::NoLeader | Code::OutcomeUnknown);
-        if !(is_outage && problem.is_retryable() && is_running(node)) {
+        if !(is_outage && problem.is_retryable() && is_setting_up(node)) {
             return Err(if may_have_applied { problem.with_unknown_outcome() } else { problem });
         }
         may_have_applied |= problem.outcome() == Outcome::Unknown;
@@ -53,7 +53,7 @@ where
 
 /// Returns whether the setup is running, and one of its indexes is not ready in `view`.
 pub(super) fn needs_indexes(node: &NodeState, view: &State) -> bool {
-    is_running(node) && node.indexes.is_pending(view)
+    is_setting_up(node) && node.indexes.is_pending(view)
 }
 
 /// During the setup, waits until the declared indexes are ready, as after an upgrade or a drop.

@@ -1,4 +1,4 @@
-//! Sends writes to the leader, until their outcome is known.
+//! Sends writes, each with an idempotency key, so that `RaftStore` can repeat them after a failover.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,27 +32,28 @@ impl LocalStore {
             caller.pace(Cost::of_bytes(value.len())).await?;
         }
         let op = to_op(write);
-        let slot = setup::outlast_outage(node, || self.scheduler.schedule_write(node, &op)).await?;
+        let slot =
+            setup::retry_during_setup(node, || self.scheduler.schedule_write(node, &op)).await?;
         self.send(caller, op, WriteKind::Plain, slot, Vec::new()).await
     }
 
     /// Applies `op` once, under this store's fence. With a `slot`, it is sent with that round, and
-    /// `guarded` are the keys that its conditions depend on.
+    /// `read_keys` are the keys that its conditions depend on.
     pub(super) async fn send(
         &self,
         caller: Caller,
         op: Op,
         kind: WriteKind,
         slot: Option<Slot>,
-        guarded: Vec<KeyRange>,
+        read_keys: Vec<KeyRange>,
     ) -> Result<Written, Problem> {
         let fences = Vec::from_iter(self.fence.clone());
         let context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
         let op = Arc::new(op);
-        let send = Box::pin(apply(caller, Arc::clone(&op), context));
+        let send = Box::pin(write_and_audit(caller, Arc::clone(&op), context));
         let write = async {
             match slot {
-                Some(slot) => slot.submit(op, guarded, send).await,
+                Some(slot) => slot.submit(op, read_keys, send).await,
                 None => send.await,
             }
         };
@@ -60,7 +61,11 @@ impl LocalStore {
     }
 }
 
-async fn apply(caller: Caller, op: Arc<Op>, context: WriteContext) -> Result<Written, Problem> {
+async fn write_and_audit(
+    caller: Caller,
+    op: Arc<Op>,
+    context: WriteContext,
+) -> Result<Written, Problem> {
     let written = write_in_sequence(&caller, &op, &context).await;
     audit_range_deletes(&caller, &op, &written);
     let written = written?;
@@ -115,5 +120,5 @@ async fn write_with_key(
     let sent_at = Instant::now();
     let idempotency = key.as_ref().map(|key| Idempotency { key, age: Duration::ZERO, sent_at });
     let write = || async move { caller.write(op, &mut context.clone(), idempotency).await };
-    setup::outlast_outage(&caller.node, write).await
+    setup::retry_during_setup(&caller.node, write).await
 }

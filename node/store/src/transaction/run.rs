@@ -124,7 +124,7 @@ impl Store {
             conflicts: 0,
             run_time: Duration::ZERO,
             key,
-            is_queued: false,
+            refusals: 0,
             busy_key: None,
         };
         let mut deadline = None;
@@ -146,7 +146,10 @@ impl Store {
                 match tx.finish(result.is_ok()).await? {
                     CommitOutcome::Committed => return result,
                     CommitOutcome::Conflict => {}
-                    CommitOutcome::Busy => progress.is_queued = true,
+                    CommitOutcome::Busy(key) => {
+                        progress.refusals += 1;
+                        progress.busy_key = key;
+                    }
                 }
             }
             progress.conflicts += 1;

@@ -1,5 +1,6 @@
 //! Many writers of one key, with closures that misbehave among them.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::sync::Arc;
@@ -224,9 +225,11 @@ async fn most_overtakers(stores: &[Store], writers: usize, run_time: Duration) -
 
     stores[0].put(BUSY, &0).await?;
     let latest = AtomicI64::new(0);
+    let unfinished = Cell::new(writers);
     let write = async |writer: usize| {
         let mut overtakers = Vec::new();
-        for _ in 0..WARM_UP_UPDATES + 2 {
+        // All continue until the last has finished, so that they could starve it.
+        while unfinished.get() > 0 {
             let before = latest.load(Ordering::Relaxed);
             let update = stores[writer % stores.len()].transact(async |tx| -> Result<_> {
                 let next = tx.get(BUSY).await?.unwrap() + 1;
@@ -237,6 +240,9 @@ async fn most_overtakers(stores: &[Store], writers: usize, run_time: Duration) -
             let written = update.await?;
             latest.fetch_max(written, Ordering::Relaxed);
             overtakers.push(written - before - 1);
+            if overtakers.len() == WARM_UP_UPDATES + 1 {
+                unfinished.set(unfinished.get() - 1);
+            }
         }
         Result::<_>::Ok(overtakers.split_off(WARM_UP_UPDATES))
     };
@@ -255,7 +261,7 @@ async fn closures_of_any_speed_take_turns() -> Result<()> {
         let run_time = Duration::from_millis(run_time_ms);
         let most =
             most_overtakers(&stores[..nodes], usize::try_from(WRITERS).unwrap(), run_time).await?;
-        assert!(most < 2 * WRITERS, "{most} with {nodes} nodes and {run_time:?}");
+        assert!(most < 4 * WRITERS, "{most} with {nodes} nodes and {run_time:?}");
     }
     Ok(())
 }
@@ -282,4 +288,49 @@ async fn writes_through_the_api_do_not_starve_a_closure() -> Result<()> {
         _ = async { tokio::join!(put(), put(), update(), update()) } => unreachable!(),
         result = slow => result,
     }
+}
+
+/// The other nodes' slow closures take every turn that this node's fast writer leaves.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_fast_writer_does_not_use_up_the_turns_of_its_node() -> Result<()> {
+    const WRITERS: i64 = 6;
+
+    let cluster = start(3, empty_app, &[]).await;
+    let stores = [0, 1, 2].map(|node| cluster.store(node));
+    let add = async || loop {
+        stores[0].add(BUSY, 0).await.unwrap();
+    };
+    let writers = usize::try_from(WRITERS).unwrap();
+    let most = tokio::select! {
+        _ = add() => unreachable!(),
+        most = most_overtakers(&stores, writers, Duration::from_millis(100)) => most?,
+    };
+    assert!(most < 4 * WRITERS, "{most}");
+    Ok(())
+}
+
+/// They read a key that nobody changes, and add to a busy one, so they cannot conflict.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_closures_that_only_add_run_concurrently() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    store.put(BUSY, &0).await?;
+    let runs = AtomicU32::new(0);
+    let add = |_| {
+        store.transact(async |tx| -> Result<_> {
+            tx.get(EXTRA).await?;
+            let earlier_runs = runs.fetch_add(1, Ordering::Relaxed);
+            sleep(Duration::from_millis(300)).await;
+            tx.add(BUSY, 1);
+            Ok(runs.load(Ordering::Relaxed) - earlier_runs)
+        })
+    };
+    let keep_busy = try_join_all((0..8).map(|_| increment(store.clone(), Arc::default())));
+    let overlapping = tokio::select! {
+        result = keep_busy => panic!("{result:?}"),
+        overlapping = try_join_all((0..16).map(add)) => overlapping?,
+    };
+    // One at a time, no closure would start while another runs.
+    assert!(overlapping.iter().any(|runs| *runs > 1), "{overlapping:?}");
+    Ok(())
 }

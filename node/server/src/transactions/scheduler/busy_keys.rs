@@ -1,6 +1,6 @@
 //! The keys whose writers must use the queue.
 //!
-//! A key is busy for a short time after members have had to wait for each other because of it, or
+//! A key is busy for a short time after waiters have had to wait for each other because of it, or
 //! after any node has announced that a round had a conflict on it.
 
 use std::collections::VecDeque;

@@ -1,15 +1,14 @@
 //! Queues the writers of busy keys, so that each gets its turn and many commit with one sync.
 //!
-//! A transaction joins its node's [`queue`] if it writes a [busy key](busy_keys), or has had
-//! conflicts. One task per node then repeats these steps until the queue is empty:
+//! A transaction joins a [`queue`] of its node if it writes a [busy key](busy_keys), or has had
+//! conflicts. A node has one queue for fast closures, and one for slow ones. For each, a task repeats
+//! these steps until it is empty:
 //!
-//! 1. It waits for the node's [turn](turns), because the other nodes have queues too.
-//! 2. It runs a [`round`]: it takes a view, and gives the oldest members a [`Slot`] each, in which
+//! 1. It waits for its [turn](turns), because only one queue of the cluster may run at a time.
+//! 2. It runs a [`round`]: it takes a view, and gives the oldest waiters a [`Slot`] each, in which
 //!    they run their closures. It then sends their commands together.
 //!
-//! A round is either fast or slow, and each kind gets half of the time:
-//!
-//! | Members | Run | Read |
+//! | Waiters | Run | Read |
 //! |---|---|---|
 //! | Fast closures, and writes without one | one after another, as a *chain* | the [`pending_writes`] of their predecessors |
 //! | Slow closures | concurrently, one for each busy key | only the view |
@@ -18,6 +17,7 @@
 //! by their values. If a predecessor fails or is overtaken, its dependants have a conflict. They
 //! keep their age, so they are first in the next round.
 
+mod arbiter;
 mod busy_keys;
 pub(super) mod pending_writes;
 mod queue;
@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearthdb_monitoring::metrics::counter;
-use hearthdb_raft::{KeyRange, Op};
+use hearthdb_raft::{KeyRange, Op, RaftStore};
 use hearthdb_store::backend::Progress;
 use parking_lot::Mutex;
 use prometheus::IntCounter;
@@ -39,22 +39,25 @@ use tokio::time::timeout;
 
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
+use crate::transactions::scheduler::arbiter::{Arbiter, Speed};
 use crate::transactions::scheduler::busy_keys::BusyKeys;
-use crate::transactions::scheduler::queue::{Member, Queue, Speed};
+use crate::transactions::scheduler::queue::{Queue, Waiter};
 pub use crate::transactions::scheduler::round::WritePermit;
 use crate::transactions::scheduler::round::{Round, SLOW_SLOT_TIME, Slot};
-use crate::transactions::scheduler::turns::{TurnGrants, Turns};
+use crate::transactions::scheduler::turns::Turns;
 
 /// Maximum run time of a fast closure.
 const FAST_RUN_TIME_MAX: Duration = Duration::from_millis(5);
 /// The number of conflicts after which a slow closure joins the queue, although it writes no busy
-/// key. It delays every other member, so one conflict by chance is not enough.
+/// key. It delays every other waiter, so one conflict by chance is not enough.
 const SLOW_CONFLICTS_MIN: u32 = 3;
 /// Maximum time in the queue, unless twice `request_timeout` is longer.
-const WAIT_TIME_MAX: Duration = Duration::from_secs(10);
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum time in the queue for a write through an API. It then proceeds alone, so that a blocked
 /// application cannot keep an operator from writing.
-const API_WAIT_TIME_MAX: Duration = Duration::from_secs(2);
+const API_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Maximum number of waiters in a queue. Writes through an API may fill only half of it.
+const WAITERS_MAX: usize = 8192;
 
 /// The state that the transactions of one node share.
 pub struct Scheduler {
@@ -63,9 +66,10 @@ pub struct Scheduler {
     /// The runtime of consensus. From another one, the first command of a round would get a log
     /// entry to itself.
     runtime: Handle,
-    queue: Mutex<Queue>,
+    fast_queue: Mutex<Queue>,
+    slow_queue: Mutex<Queue>,
     busy_keys: BusyKeys,
-    turn_grants: TurnGrants,
+    arbiter: Arbiter,
     retries: IntCounter,
 }
 
@@ -79,9 +83,10 @@ impl Scheduler {
         Ok(Arc::new(Self {
             node: Arc::downgrade(node),
             runtime: Handle::current(),
-            queue: Mutex::default(),
+            fast_queue: Mutex::default(),
+            slow_queue: Mutex::default(),
             busy_keys: BusyKeys::default(),
-            turn_grants: TurnGrants::default(),
+            arbiter: Arbiter::default(),
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
         }))
     }
@@ -92,13 +97,14 @@ impl Scheduler {
         node: &Arc<NodeState>,
         progress: &Progress,
     ) -> Result<Option<Slot>, Problem> {
-        let is_busy = |key: &str| self.busy_keys.overlaps(&KeyRange::single(key));
-        let is_queued = progress.is_queued || progress.key.as_deref().is_some_and(is_busy);
+        let is_queued =
+            progress.refusals > 0 || progress.key.as_deref().is_some_and(|key| self.is_busy(key));
         if progress.conflicts == 0 && !is_queued {
             return Ok(None);
         }
         self.retries.inc_by(u64::from(progress.conflicts > 0));
-        let speed = if progress.run_time <= FAST_RUN_TIME_MAX {
+        // A second refusal means that it has missed its slot, perhaps because its runtime is busy.
+        let speed = if progress.run_time <= FAST_RUN_TIME_MAX && progress.refusals < 2 {
             Speed::Fast
         } else if progress.run_time <= SLOW_SLOT_TIME
             && (is_queued || progress.conflicts >= SLOW_CONFLICTS_MIN)
@@ -112,7 +118,7 @@ impl Scheduler {
     }
 
     /// Returns whether an attempt must run again in the queue, instead of committing `writes`. Its
-    /// commit would probably fail, or else overtake the members and make their round fail.
+    /// commit would probably fail, or else overtake the waiters and make their round fail.
     pub(super) fn must_queue(
         &self,
         slot: Option<&Slot>,
@@ -143,13 +149,17 @@ impl Scheduler {
 
     /// Waits until a write through the HTTP API or the etcd API may be sent. Hold the permit until
     /// its response arrives.
-    pub async fn admit(self: &Arc<Self>, node: &Arc<NodeState>, op: &Op) -> Option<WritePermit> {
-        if !self.has_busy_keys() {
+    pub async fn schedule_api_write(
+        self: &Arc<Self>,
+        node: &Arc<NodeState>,
+        op: &Op,
+    ) -> Option<WritePermit> {
+        if !self.has_busy_keys() || self.fast_queue.lock().len() >= WAITERS_MAX / 2 {
             return None;
         }
         // If the queue fails, the write proceeds alone, and gets its own error.
         let permit = async { self.schedule_write(node, op).await.ok()??.into_permit(op).await };
-        Box::pin(timeout(API_WAIT_TIME_MAX, permit)).await.ok()?
+        Box::pin(timeout(API_WAIT_MAX, permit)).await.ok()?
     }
 
     /// Returns whether any key is busy. This is cheap.
@@ -157,7 +167,11 @@ impl Scheduler {
         !self.busy_keys.is_empty()
     }
 
-    /// Records that a member has read a pending write of `key`.
+    pub(super) fn is_busy(&self, key: &str) -> bool {
+        self.busy_keys.overlaps(&KeyRange::single(key))
+    }
+
+    /// Records that an attempt has read a pending write of `key`.
     pub(super) fn mark_busy(&self, key: KeyRange) {
         self.busy_keys.insert(key);
     }
@@ -167,7 +181,7 @@ impl Scheduler {
     /// # Errors
     /// Fails if the request is malformed.
     pub async fn handle_member_request(&self, request: &[u8]) -> Result<Bytes, String> {
-        turns::handle(request, &self.turn_grants, &self.busy_keys).await.map(|()| Bytes::new())
+        turns::handle(request, &self.arbiter, &self.busy_keys).await.map(|()| Bytes::new())
     }
 
     async fn join(
@@ -178,99 +192,113 @@ impl Scheduler {
         busy_key: Option<String>,
     ) -> Result<Slot, Problem> {
         let (sender, slot) = oneshot::channel();
-        let needs_driver = self.queue.lock().push(speed, Member { started, busy_key, sender })?;
+        let needs_driver = {
+            let mut queue = self.queue(speed).lock();
+            if queue.len() >= WAITERS_MAX {
+                let detail = format!("{WAITERS_MAX} writes are waiting for busy keys. Retry later");
+                return Err(Problem::new(Code::Overloaded, detail));
+            }
+            queue.push(Waiter { started, busy_key, sender })
+        };
         if needs_driver {
-            let driver = Driver { scheduler: Arc::clone(self), is_done: false };
+            let driver = Driver { scheduler: Arc::clone(self), speed, is_done: false };
             self.runtime.spawn(driver.run(Arc::clone(node)));
         }
-        let time_max = WAIT_TIME_MAX.max(2 * node.timeouts.request_timeout);
+        let time_max = QUEUE_WAIT_MAX.max(2 * node.timeouts.request_timeout);
         match timeout(time_max, slot).await {
             Ok(slot) => slot.unwrap_or_else(|_| Err(Problem::stopped())),
-            Err(_) => Err(wait_exceeded(node, time_max)),
+            Err(_) => {
+                let detail = format!(
+                    "this write waited {time_max:?} for the other writers of busy keys, or for the \
+                     leader. Nothing was changed. Retry later, or make those transactions shorter"
+                );
+                Err(Problem::new(Code::Overloaded, detail))
+            }
+        }
+    }
+
+    fn queue(&self, speed: Speed) -> &Mutex<Queue> {
+        match speed {
+            Speed::Fast => &self.fast_queue,
+            Speed::Slow => &self.slow_queue,
         }
     }
 }
 
-fn wait_exceeded(node: &NodeState, time_max: Duration) -> Problem {
-    if node.store.get().is_none_or(|store| store.leader_id().is_none()) {
-        return Problem::new(Code::NoLeader, "the cluster has no leader. Retry later");
-    }
-    let detail = format!(
-        "this write waited {time_max:?} for the other writers of busy keys. Nothing was changed. \
-         Retry later, or make their transactions shorter"
-    );
-    Problem::new(Code::Overloaded, detail)
-}
-
-/// The task that runs rounds until the queue is empty.
+/// The task that runs the rounds of one queue until it is empty.
 struct Driver {
     scheduler: Arc<Scheduler>,
+    speed: Speed,
     is_done: bool,
 }
 
 impl Driver {
     async fn run(mut self, node: Arc<NodeState>) {
         let Some(store) = node.store.get() else { return };
-        let turns = Turns::new(store);
+        let turns = Turns::new(store, self.speed);
+        let queue = self.scheduler.queue(self.speed);
+        let oldest = || queue.lock().oldest();
         while !self.is_done {
-            while !self.scheduler.queue.lock().is_empty() {
-                turns.wait().await;
-                let Some(conflict) = turns.hold(self.run_round(&node)).await else { continue };
-                // A writer outside the queues has won. It would never join by itself if it always
-                // wins. Protecting the oldest loser is enough for progress.
-                let node = Arc::clone(&node);
-                tokio::spawn(async move {
-                    if let Some(store) = node.store.get() {
-                        Turns::new(store).announce_busy(conflict).await;
-                    }
-                });
+            while let Some(started) = oldest() {
+                let round = async {
+                    turns.wait(started.elapsed()).await?;
+                    turns.hold(self.run_round(&node, store)).await
+                };
+                match round.await {
+                    Ok(None) => {}
+                    Ok(Some(read_keys)) => self.protect(&node, read_keys),
+                    Err(problem) => queue.lock().fail(&problem),
+                }
             }
             turns.end().await;
-            self.is_done = self.scheduler.queue.lock().release_driver();
+            self.is_done = queue.lock().release_driver();
         }
     }
 
-    /// Returns the keys that were read by the oldest member that had a conflict.
-    async fn run_round(&self, node: &NodeState) -> Option<Vec<KeyRange>> {
-        let store = node.store.get()?;
-        let speed = self.scheduler.queue.lock().next_speed();
+    /// Returns the keys that were read by the oldest transaction that had a conflict.
+    async fn run_round(
+        &self,
+        node: &NodeState,
+        store: &RaftStore,
+    ) -> Result<Option<Vec<KeyRange>>, Problem> {
         // A view from before the start of a transaction would not be linearizable for it.
         let requested = Instant::now();
-        let view = match hearthdb_raft::RaftStore::linearizable_view(store).await {
-            Ok(view) => view,
-            Err(error) => {
-                self.scheduler.queue.lock().fail(requested, &error.into());
-                return None;
-            }
-        };
+        let view = store.linearizable_view().await?;
         let scheduler = Arc::clone(&self.scheduler);
+        let speed = self.speed;
         let collect = async move {
+            let queue = scheduler.queue(speed);
             match speed {
-                Speed::Fast => {
-                    Round::chain(view, || scheduler.queue.lock().pop_fast(requested)).await
-                }
+                Speed::Fast => Round::chain(view, || queue.lock().pop(requested)).await,
                 Speed::Slow => {
-                    let members = scheduler.queue.lock().take_slow(requested, &scheduler.busy_keys);
-                    Round::concurrent(view, members).await
+                    let waiters = queue.lock().pop_one_per_key(requested, &scheduler.busy_keys);
+                    Round::concurrent(view, waiters).await
                 }
             }
         };
         // On the handlers' runtime, a slot is passed on without waking another thread.
-        let Ok(round) = node.application_runtime.spawn(collect).await else {
-            self.scheduler.queue.lock().fail(requested, &Problem::stopped());
-            return None;
-        };
-        let conflict = round.send().await;
-        self.scheduler.queue.lock().charge(speed, requested.elapsed());
-        conflict
+        let round = node.application_runtime.spawn(collect).await;
+        Ok(round.map_err(|_| Problem::stopped())?.send().await)
+    }
+
+    /// Makes the writers of `read_keys` use the queues. One that always wins would never join by
+    /// itself. Protecting the oldest loser of a round is enough for progress.
+    fn protect(&self, node: &Arc<NodeState>, read_keys: Vec<KeyRange>) {
+        let node = Arc::clone(node);
+        let speed = self.speed;
+        tokio::spawn(async move {
+            if let Some(store) = node.store.get() {
+                Turns::new(store, speed).announce_busy(read_keys).await;
+            }
+        });
     }
 }
 
-/// Releases the members if the runtime has stopped.
+/// Releases the waiters if the runtime has stopped.
 impl Drop for Driver {
     fn drop(&mut self) {
         if !self.is_done {
-            *self.scheduler.queue.lock() = Queue::default();
+            *self.scheduler.queue(self.speed).lock() = Queue::default();
         }
     }
 }

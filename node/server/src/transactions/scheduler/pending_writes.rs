@@ -7,15 +7,15 @@ use bytes::Bytes;
 use hearthdb_index::IndexDefinition;
 use hearthdb_raft::{Key, KeyRange, Op, State, TxnOp};
 
-/// The write of a member.
+/// The write of a waiter.
 pub(super) enum Change {
-    /// A command that is sent before those of later members.
+    /// A command that is sent before those of later waiters.
     Ordered(Arc<Op>),
-    /// A write to these keys, which later members may overtake.
+    /// A write to these keys, which later waiters may overtake.
     Unordered(Vec<KeyRange>),
 }
 
-/// The combined writes of the earlier members of a chain.
+/// The combined writes of the earlier waiters of a chain.
 #[derive(Clone, Default)]
 pub(in crate::transactions) struct PendingWrites {
     values: BTreeMap<Key, Option<Bytes>>,

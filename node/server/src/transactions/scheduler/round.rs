@@ -1,4 +1,4 @@
-//! One round: its members run their closures on one view, and their commands are sent together.
+//! One round: its waiters run their closures on one view, and their commands are sent together.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,19 +14,19 @@ use tokio::time::{Instant, timeout};
 use crate::request::problem::{Code, Problem};
 use crate::transactions::scheduler::pending_writes::{Change, PendingWrites};
 
-/// Time after which a chain continues without a member.
+/// Time after which a chain continues without a waiter.
 const FAST_SLOT_TIME: Duration = Duration::from_millis(50);
 /// The same for a slow round. A closure that takes longer is not queued.
 pub(super) const SLOW_SLOT_TIME: Duration = Duration::from_secs(1);
-/// A chain takes no further member after this time, or this many bytes.
+/// A chain takes no further waiter after this time, or this many bytes.
 const CHAIN_TIME_MAX: Duration = Duration::from_millis(100);
 const CHAIN_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of members of a round.
-pub(super) const COMMANDS_MAX: usize = 128;
+/// Maximum number of waiters of a round.
+pub(super) const ROUND_SIZE_MAX: usize = 128;
 
 pub(super) type SlotSender = oneshot::Sender<Result<Slot, Problem>>;
 
-/// The place of a member in a round, which continues when the slot is submitted or dropped.
+/// The place of a waiter in a round, which continues when the slot is submitted or dropped.
 pub(in crate::transactions) struct Slot {
     /// A linearizable view, from after the start of the transaction.
     pub(in crate::transactions) view: View,
@@ -37,7 +37,7 @@ pub(in crate::transactions) struct Slot {
 
 struct Submission {
     change: Change,
-    /// Sends the command. After a conflict, it returns the keys that the member has read.
+    /// Sends the command. After a conflict, it returns the keys that the waiter has read.
     send: BoxFuture<'static, Option<Vec<KeyRange>>>,
 }
 
@@ -47,12 +47,12 @@ pub struct WritePermit {
 }
 
 impl Slot {
-    /// Returns whether the round still waits for this member.
+    /// Returns whether the round still waits for this waiter.
     pub(super) fn is_open(&self) -> bool {
         !self.submission.is_closed()
     }
 
-    /// Ends the chain for a read that must wait for the pending writes, as those of the next members
+    /// Ends the chain for a read that must wait for the pending writes, as those of the next waiters
     /// probably would. Returns the error that restarts the transaction.
     pub(in crate::transactions) fn defer(&self) -> Problem {
         self.is_chain_over.store(true, Ordering::Relaxed);
@@ -60,11 +60,11 @@ impl Slot {
     }
 
     /// Runs `send`, which sends `op`, with the other commands of the round, even if this future is
-    /// dropped. The member has read the keys `guarded`.
+    /// dropped. The waiter has read `read_keys`.
     pub(in crate::transactions) async fn submit(
         self,
         op: Arc<Op>,
-        guarded: Vec<KeyRange>,
+        read_keys: Vec<KeyRange>,
         send: BoxFuture<'static, Result<Written, Problem>>,
     ) -> Result<Written, Problem> {
         drop((self.view, self.pending));
@@ -73,9 +73,9 @@ impl Slot {
             // A command that had to yield would be overtaken.
             let written = unconstrained(send).await;
             let is_conflict = written.as_ref().is_ok_and(|written| written.is_conflict);
-            // The member may have been cancelled.
+            // The waiter may have been cancelled.
             drop(respond.send(written));
-            (is_conflict && !guarded.is_empty()).then_some(guarded)
+            (is_conflict && !read_keys.is_empty()).then_some(read_keys)
         });
         if let Err(late) = self.submission.send(Submission { change: Change::Ordered(op), send }) {
             late.send.await;
@@ -83,7 +83,7 @@ impl Slot {
         response.await.unwrap_or_else(|_| Err(Problem::stopped().with_unknown_outcome()))
     }
 
-    /// Waits until the earlier commands of the round are sent, for a member that sends `op` itself.
+    /// Waits until the earlier commands of the round are sent, for a waiter that sends `op` itself.
     pub(super) async fn into_permit(self, op: &Op) -> Option<WritePermit> {
         drop((self.view, self.pending));
         let (grant, permit) = oneshot::channel();
@@ -100,23 +100,23 @@ impl Slot {
     }
 }
 
-/// The commands of a round, oldest member first.
+/// The commands of a round, oldest waiter first.
 pub(super) struct Round(Vec<BoxFuture<'static, Option<Vec<KeyRange>>>>);
 
 impl Round {
-    /// Runs the members that `next` returns, each on the pending writes of its predecessors.
+    /// Runs the waiters that `next` returns, each on the pending writes of its predecessors.
     pub(super) async fn chain(view: View, next: impl Fn() -> Option<SlotSender>) -> Self {
         let started = Instant::now();
         let is_over = Arc::new(AtomicBool::new(false));
         let mut pending = Arc::new(PendingWrites::default());
         let mut commands = Vec::new();
-        while commands.len() < COMMANDS_MAX
+        while commands.len() < ROUND_SIZE_MAX
             && pending.bytes < CHAIN_BYTES_MAX
             && started.elapsed() < CHAIN_TIME_MAX
             && !is_over.load(Ordering::Relaxed)
-            && let Some(member) = next()
+            && let Some(waiter) = next()
         {
-            let submission = run(member, &view, &pending, &is_over, FAST_SLOT_TIME).await;
+            let submission = run(waiter, &view, &pending, &is_over, FAST_SLOT_TIME).await;
             if let Some(Submission { change, send }) = submission {
                 Arc::make_mut(&mut pending).push(&view, change);
                 commands.push(send);
@@ -125,27 +125,27 @@ impl Round {
         Self(commands)
     }
 
-    /// Runs `members` at the same time.
-    pub(super) async fn concurrent(view: View, members: Vec<SlotSender>) -> Self {
+    /// Runs `waiters` at the same time.
+    pub(super) async fn concurrent(view: View, waiters: Vec<SlotSender>) -> Self {
         let pending = Arc::default();
         let is_over = Arc::default();
-        let runs = members
+        let runs = waiters
             .into_iter()
-            .map(|member| run(member, &view, &pending, &is_over, SLOW_SLOT_TIME));
+            .map(|waiter| run(waiter, &view, &pending, &is_over, SLOW_SLOT_TIME));
         let submissions = join_all(Vec::from_iter(runs)).await;
         Self(submissions.into_iter().flatten().map(|submission| submission.send).collect())
     }
 
-    /// Sends the commands in order. Returns the keys that were read by the oldest member that had a
+    /// Sends the commands in order. Returns the keys that were read by the oldest waiter that had a
     /// conflict.
     pub(super) async fn send(self) -> Option<Vec<KeyRange>> {
         join_all(self.0).await.into_iter().flatten().next()
     }
 }
 
-/// Gives `member` a slot, and returns its submission if that arrives within `time_max`.
+/// Gives `waiter` a slot, and returns its submission if that arrives within `time_max`.
 async fn run(
-    member: SlotSender,
+    waiter: SlotSender,
     view: &View,
     pending: &Arc<PendingWrites>,
     is_chain_over: &Arc<AtomicBool>,
@@ -158,10 +158,10 @@ async fn run(
         is_chain_over: Arc::clone(is_chain_over),
         submission,
     };
-    // If the member was cancelled, this drops the slot.
-    drop(member.send(Ok(slot)));
+    // If the waiter was cancelled, this drops the slot.
+    drop(waiter.send(Ok(slot)));
     let in_time = timeout(time_max, &mut submitted).await;
-    // A submission must be either received here or returned to its member.
+    // A submission must be either received here or returned to its waiter.
     submitted.close();
     in_time.map_or_else(|_| submitted.try_recv().ok(), Result::ok)
 }

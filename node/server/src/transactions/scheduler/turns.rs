@@ -1,8 +1,9 @@
 //! Keeps the rounds of several nodes from conflicting with each other.
 //!
-//! The leader would win every race, because it learns of commits first. Nodes therefore take turns,
-//! which the leader grants in the order of their requests. A turn is a short lease, so a node that
-//! fails delays the others only briefly. Nodes also tell each other which keys are busy.
+//! The leader would win every race, because it learns of commits first. The queues of all nodes
+//! therefore take turns, which the leader's [`arbiter`](super::arbiter) grants. A turn is a short
+//! lease, so a node that fails delays the others only briefly. Nodes also tell each other which keys
+//! are busy.
 //!
 //! Both are hints that are kept in memory. A lost message, or a leader of an earlier release, causes
 //! only conflicts.
@@ -11,23 +12,23 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_raft::{Key, KeyRange, RaftStore};
+use hearthdb_raft::{Key, KeyRange, RaftStore, ReadError};
 use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 
+use crate::transactions::scheduler::arbiter::{Arbiter, Holder, LEASE, Speed};
 use crate::transactions::scheduler::busy_keys::{self, BusyKeys};
 use crate::transactions::scheduler::round::SLOW_SLOT_TIME;
 
-/// The topic of the member RPC for turns and busy keys.
+/// The topic of the member RPC for turns and busy keys, as release 0.5.0 names it.
 pub const TOPIC: &str = "contention";
-/// Time after which a turn ends, unless its node renews it.
-const LEASE: Duration = Duration::from_millis(300);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a node stops renewing its turn, in case its application is blocked.
 const RENEWAL_TIME_MAX: Duration = SLOW_SLOT_TIME.saturating_add(LEASE);
-/// Time after which a node starts a round without a turn. It allows for slow rounds on four others.
-const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
+/// Time after which a queue runs a round without a turn.
+const TURN_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Interval at which a queue that waits for its turn checks that it can still reach the leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of the bounds in one message. As JSON, they fit into a member RPC.
 const ANNOUNCED_BYTES_MAX: usize = 12 << 10;
 
@@ -35,29 +36,47 @@ const ANNOUNCED_BYTES_MAX: usize = 12 << 10;
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
-    /// Ends the turn of this node, and waits for its next one.
+    /// Ends the turn of a queue, and waits for its next. The number is the age of its oldest
+    /// transaction, in milliseconds.
+    Wait(Holder, u32),
+    Renew(Holder),
+    End(Holder),
+    /// Release 0.5.0 sends these two instead, with the ID of its node.
     WaitForTurn(u64),
-    /// Release 0.5.0 refuses this, and grants each turn for a second.
-    RenewTurn(u64),
     EndTurn(u64),
     /// The bounds of busy ranges.
     Busy(Vec<(Vec<u8>, Option<Vec<u8>>)>),
 }
 
-/// The requests of one node.
+/// The requests of one queue.
 pub(super) struct Turns<'a> {
     store: &'a RaftStore,
-    node: u64,
+    holder: Holder,
 }
 
 impl<'a> Turns<'a> {
-    pub(super) fn new(store: &'a RaftStore) -> Self {
-        Self { store, node: store.identity().node_id }
+    pub(super) fn new(store: &'a RaftStore, speed: Speed) -> Self {
+        Self { store, holder: Holder { node: store.identity().node_id, speed } }
     }
 
-    /// Ends this node's turn, if it has one, and waits for the next.
-    pub(super) async fn wait(&self) {
-        self.send_to_leader(Message::WaitForTurn(self.node), WAIT_TIME_MAX).await;
+    /// Ends this queue's turn, if it has one, and waits for the next. Its oldest transaction has the
+    /// age `age`.
+    ///
+    /// # Errors
+    /// Fails as a read would, if there is no leader.
+    pub(super) async fn wait(&self, age: Duration) -> Result<(), ReadError> {
+        let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
+        let outage = async {
+            loop {
+                sleep(LEADER_CHECK_INTERVAL).await;
+                self.store.linearizable_view().await?;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.send_to_leader(Message::Wait(self.holder, age_ms), TURN_WAIT_MAX) => Ok(()),
+            error = outage => error,
+        }
     }
 
     /// Runs `round`, and renews the turn meanwhile.
@@ -66,7 +85,7 @@ impl<'a> Turns<'a> {
             let started = Instant::now();
             while started.elapsed() < RENEWAL_TIME_MAX {
                 sleep(RENEWAL_INTERVAL).await;
-                self.send_to_leader(Message::RenewTurn(self.node), LEASE).await;
+                self.send_to_leader(Message::Renew(self.holder), LEASE).await;
             }
             pending().await
         };
@@ -78,7 +97,7 @@ impl<'a> Turns<'a> {
     }
 
     pub(super) async fn end(&self) {
-        self.send_to_leader(Message::EndTurn(self.node), LEASE).await;
+        self.send_to_leader(Message::End(self.holder), LEASE).await;
     }
 
     /// Marks `ranges` as busy on every member. If there are many, so are the keys between neighbours.
@@ -120,13 +139,18 @@ impl<'a> Turns<'a> {
 /// Handles a [`Message`].
 pub(super) async fn handle(
     request: &[u8],
-    grants: &TurnGrants,
+    arbiter: &Arbiter,
     busy_keys: &BusyKeys,
 ) -> Result<(), String> {
+    let fast = |node| Holder { node, speed: Speed::Fast };
     match serde_json::from_slice(request).map_err(|error| format!("invalid request: {error}"))? {
-        Message::WaitForTurn(node) => grants.grant(node).await,
-        Message::RenewTurn(node) => grants.renew(node),
-        Message::EndTurn(node) => grants.end(node),
+        Message::Wait(holder, age_ms) => {
+            arbiter.wait(holder, Duration::from_millis(age_ms.into())).await
+        }
+        Message::Renew(holder) => arbiter.renew(holder),
+        Message::End(holder) => arbiter.end(holder),
+        Message::WaitForTurn(node) => arbiter.wait(fast(node), Duration::ZERO).await,
+        Message::EndTurn(node) => arbiter.end(fast(node)),
         Message::Busy(ranges) => {
             for (start, end) in ranges {
                 busy_keys.insert(KeyRange { start: start.into(), end: end.map(Key::from) });
@@ -134,68 +158,4 @@ pub(super) async fn handle(
         }
     }
     Ok(())
-}
-
-/// The turns that this node grants as the leader.
-#[derive(Default)]
-pub(super) struct TurnGrants {
-    current: watch::Sender<Option<Turn>>,
-    /// Held by the node that is next. The others queue in order.
-    next: tokio::sync::Mutex<()>,
-}
-
-#[derive(Clone, Copy)]
-struct Turn {
-    node: u64,
-    until: Instant,
-}
-
-impl TurnGrants {
-    async fn grant(&self, node: u64) {
-        self.end(node);
-        let _next = self.next.lock().await;
-        let mut current = self.current.subscribe();
-        loop {
-            let turn = *current.borrow_and_update();
-            let Some(turn) = turn else { break };
-            if timeout_at(turn.until, current.changed()).await.is_err() {
-                break;
-            }
-        }
-        self.current.send_replace(Some(Turn { node, until: Instant::now() + LEASE }));
-    }
-
-    fn renew(&self, node: u64) {
-        self.current.send_if_modified(|turn| {
-            let own = turn.as_mut().filter(|turn| turn.node == node);
-            own.map(|turn| turn.until = Instant::now() + LEASE).is_some()
-        });
-    }
-
-    fn end(&self, node: u64) {
-        self.current.send_if_modified(|turn| turn.take_if(|turn| turn.node == node).is_some());
-    }
-}
-
-#[cfg(all(test, feature = "simulation"))]
-mod tests {
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn simulated_a_turn_lasts_until_it_ends_or_is_no_longer_renewed() {
-        for (renewals, is_ended, expected_ms) in [(0, true, 0), (0, false, 300), (5, false, 800)] {
-            let grants = TurnGrants::default();
-            let started = Instant::now();
-            grants.grant(1).await;
-            let holder = async {
-                for _ in 0..renewals {
-                    sleep(RENEWAL_INTERVAL).await;
-                    grants.renew(1);
-                }
-                grants.end(if is_ended { 1 } else { 3 });
-            };
-            tokio::join!(grants.grant(2), holder);
-            assert_eq!(started.elapsed().as_millis(), expected_ms, "{renewals} {is_ended}");
-        }
-    }
 }
