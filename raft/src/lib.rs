@@ -56,7 +56,8 @@ mod consensus;
 mod membership;
 mod policy_follower;
 mod recovery;
-#[cfg(all(test, feature = "simulation"))]
+#[cfg(test)]
+#[cfg(feature = "simulation")]
 mod simulation;
 mod store;
 #[cfg(test)]

@@ -343,7 +343,8 @@ pub(super) fn watch_leadership(
     (receiver, task)
 }
 
-#[cfg(all(test, feature = "simulation"))]
+#[cfg(test)]
+#[cfg(feature = "simulation")]
 mod tests {
     use super::*;
 

@@ -106,7 +106,8 @@ async fn pause(duration: Duration, ordinary_writes: impl Fn() -> u64) {
     }
 }
 
-#[cfg(all(test, feature = "simulation"))]
+#[cfg(test)]
+#[cfg(feature = "simulation")]
 mod tests {
     use futures_util::future::join_all;
     use tokio::time::sleep;

@@ -5,7 +5,8 @@ mod admin;
 mod backup_download;
 pub(crate) mod history;
 mod idempotent_write;
-#[cfg(all(test, feature = "simulation"))]
+#[cfg(test)]
+#[cfg(feature = "simulation")]
 pub(crate) mod introspection;
 pub(super) mod read;
 mod readiness;

@@ -147,7 +147,8 @@ impl State {
     }
 }
 
-#[cfg(all(test, feature = "simulation"))]
+#[cfg(test)]
+#[cfg(feature = "simulation")]
 mod tests {
     use std::cell::RefCell;
 
