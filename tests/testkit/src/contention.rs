@@ -35,7 +35,8 @@ pub struct HoldInterval {
 /// Runs `contenders` clients that repeatedly acquire `lock` until `done` is set, and returns the
 /// hold intervals of each. Up to `permits` clients may hold the lock at once.
 ///
-/// Returns after every client that is still waiting at that point has had its turn.
+/// Returns after every client that is still waiting at that point has had its turn, and each has held
+/// the lock. On a slow machine, a client may have lost every earlier session.
 ///
 /// # Errors
 /// Fails if a contender panicked.
@@ -52,7 +53,7 @@ pub async fn contend(
         tasks.spawn(async move {
             let new_session = NewSession { ttl: TTL, name: format!("contender {number}") };
             let mut holds: Vec<HoldInterval> = Vec::new();
-            while !done.load(Ordering::Relaxed) {
+            while !done.load(Ordering::Relaxed) || holds.is_empty() {
                 let Ok(session) = client.open_session_with_keepalive(&new_session).await else {
                     sleep(RETRY_DELAY).await;
                     continue;

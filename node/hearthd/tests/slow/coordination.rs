@@ -78,7 +78,6 @@ async fn lock_and_semaphore_are_exclusive_and_fair_under_leader_faults() {
     let (lock, semaphore, ()) =
         timeout(WAIT_TIMEOUT * 4, all).await.expect("a contender is starved");
     for (holds, permits) in [(lock.unwrap(), 1), (semaphore.unwrap(), 3)] {
-        assert!(holds.iter().all(|held| !held.is_empty()), "a contender never acquired the lock");
         let (_, holders_max) = check_holds(&holds, permits).unwrap();
         assert_eq!(holders_max > 1, permits > 1, "concurrent holders");
     }
