@@ -61,8 +61,7 @@ fn startup_warnings(limit: u32, flags: &[&str]) -> Vec<String> {
         TestNode::start_with_fd_limit(limit, &[flags, &["--log-slow-request=1h"]].concat());
     assert!(node.terminate().success());
     let log = node.log();
-    let startup = log.lines().take_while(|line| !line.contains(" stopping"));
-    let warnings = startup.filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
+    let warnings = log.lines().filter(|line| line.contains(" WARN ") || line.contains(" ERROR "));
     // On a busy machine the disk may really stall.
     warnings.filter(|line| !line.contains("::disk_stall:")).map(str::to_owned).collect()
 }

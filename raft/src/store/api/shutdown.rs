@@ -15,6 +15,8 @@ use crate::store::leadership_transfer::LeadershipTransfer;
 
 /// Maximum time that a closing store waits for forwarded writes to complete.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum time to wait for aborted tasks. It is short, because they can only cause a log message.
+const ABORT_TIMEOUT: Duration = Duration::from_millis(250);
 
 impl RaftStore {
     /// Waits until the local Raft instance fails, for example because of a disk failure, and
@@ -61,6 +63,12 @@ impl RaftStore {
             // Stop serving peers, so that they notice immediately. openraft also reports an error for
             // any request after its shutdown.
             self.tasks.iter().for_each(JoinHandle::abort);
+            // An aborted task runs until its next await, and may still call Raft.
+            let abort_deadline = deadline.min(Instant::now() + ABORT_TIMEOUT);
+            while !self.tasks.iter().all(JoinHandle::is_finished) && Instant::now() < abort_deadline
+            {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
             // Stop throttling checkpoints, including the one in progress, which Raft waits for.
             self.checkpoints.unthrottle_permanently();
             self.data_dir.stop_waiting();
