@@ -5,12 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearthdb_state::types::raft::StoredMembership;
 use tempfile::TempDir;
 use turmoil::Sim;
 
+use crate::simulation::STEPS;
 use crate::simulation::damage::read_files;
 use crate::simulation::history::{Files, Observation};
 use crate::simulation::node::{self, PORT};
@@ -127,6 +129,7 @@ impl Cluster {
     /// first violation.
     pub(super) fn step(&self, sim: &mut Sim<'_>) -> Result<(), String> {
         sim.step().map_err(|error| error.to_string())?;
+        STEPS.fetch_add(1, Ordering::Relaxed);
         if sim.elapsed().as_millis().is_multiple_of(INSPECT_INTERVAL_MS) {
             self.inspect();
         }

@@ -20,7 +20,7 @@
 //!
 //! ```text
 //! HEARTH_SIMULATION=SEED HEARTH_SIMULATION_LOG=1 \
-//!     cargo test --workspace --lib no_seed_breaks -- --nocapture
+//!     cargo test -p hearthdb-raft --features simulation no_seed_breaks -- --nocapture
 //! ```
 
 mod application;
@@ -130,8 +130,23 @@ const COUNT_PREFIX: &str = "checks of ";
 const SEEDS_MIN: u64 = Procedure::ALL.len() as u64;
 /// Number of lines that are shown from the end of a failed seed's output.
 const FAILURE_LINES: usize = 80;
-/// Real time after which a seed fails. A task that never waits stops the simulated clock.
-const SEED_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+/// Real time after which one step fails its seed. A task that never waits stops the simulated clock.
+const STEP_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+/// Number of steps that this process has simulated.
+static STEPS: AtomicU64 = AtomicU64::new(0);
+
+/// Ends the process if the simulation stops. A limit for the whole seed would fail on a busy machine.
+fn watch_progress() {
+    loop {
+        let steps = STEPS.load(Ordering::Relaxed);
+        std::thread::sleep(STEP_TIMEOUT);
+        if STEPS.load(Ordering::Relaxed) == steps {
+            eprintln!("step {steps} did not finish within {STEP_TIMEOUT:?}. Look for a busy loop");
+            std::process::exit(1);
+        }
+    }
+}
 
 /// Returns the trace of a simulation, and whether every invariant held. It runs in a child process,
 /// because tokio's random choices depend on how many runtimes the process has created.
@@ -164,11 +179,7 @@ fn no_seed_breaks_an_invariant() {
     if std::env::var_os(LOG_VAR).is_some() {
         tracing::subscriber::set_global_default(log::LogSubscriber::default()).unwrap();
     }
-    std::thread::spawn(|| {
-        std::thread::sleep(SEED_TIMEOUT);
-        eprintln!("the seed did not finish within {SEED_TIMEOUT:?}. Look for a busy loop");
-        std::process::exit(1);
-    });
+    std::thread::spawn(watch_progress);
     let seed = seed.parse().unwrap();
     let mut run = Run::new(seed);
     let result = run.run_phases(Procedure::of_seed(seed));
