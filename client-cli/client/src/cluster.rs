@@ -4,6 +4,7 @@ pub use hearthdb_api::cluster::{
     BackupState, BackupStatus, ClusterStatus, Member, MemberState, QueueStatus, SingletonStatus,
 };
 pub use hearthdb_api::membership::MemberRole as Role;
+pub use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
 
 use crate::client::Client;
 use crate::error::Error;

@@ -1,10 +1,13 @@
 //! `hearth status`: lists the members and summarizes the cluster.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::cluster::{BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role};
+use hearth_client::cluster::{
+    BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role, RowFailure, TableScan,
+    TableScanState,
+};
 
 use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
@@ -143,8 +146,55 @@ impl Status {
         if cluster.changing {
             output.line("a change to the voter set is in progress")?;
         }
+        print_table_scans(&cluster.table_scans, output)?;
         print_jobs(cluster, output)
     }
+}
+
+fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(), Failure> {
+    if scans.is_empty() {
+        return Ok(());
+    }
+    let row = |scan: &TableScan| {
+        let rows = scan.rows_done + scan.rows_remaining;
+        let state = match scan.state {
+            TableScanState::Scanning => {
+                format!(
+                    "scanning ({}% of {rows})",
+                    scan.rows_done.saturating_mul(100) / rows.max(1)
+                )
+            }
+            state => state.to_string(),
+        };
+        [
+            scan.backfill.clone().unwrap_or_else(|| "(row check)".to_owned()),
+            scan.table.clone(),
+            scan.node.clone(),
+            state,
+            scan.rows_failed.to_string(),
+            format_number(scan.backfill.as_ref().map(|_| scan.rows_changed)),
+            format_number(scan.backfill.as_ref().map(|_| scan.rows_unchanged)),
+        ]
+    };
+    output.line("")?;
+    let header = ["BACKFILL", "TABLE", "NODE", "STATE", "FAILED", "CHANGED", "LEFT ALONE"];
+    output.table(header, scans.iter().map(row).collect())?;
+    let failed = scans.iter().filter(|scan| scan.state == TableScanState::Failed);
+    for node in BTreeSet::from_iter(failed.map(|scan| escape_control_chars(&scan.node))) {
+        let heading = output.paint(Colour::Yellow, &format!("{node} IS NOT READY: "));
+        output.line(&(heading + "its release fails on these rows. Correct them, or roll back"))?;
+    }
+    // Every node fails on the same rows.
+    let mut printed = BTreeSet::new();
+    for scan in scans {
+        for RowFailure { key, error } in &scan.failures {
+            if printed.insert((scan.subject(), key)) {
+                let line = format!("{} fails for {key}: {error}", scan.subject());
+                output.line(&escape_control_chars(&line))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Failure> {

@@ -6,6 +6,7 @@ use crate::history::HistoryStatus;
 use crate::indexes::IndexInfo;
 use crate::membership::MemberRole;
 use crate::open_enum::open_enum;
+use crate::tables::TableScan;
 
 /// The status of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,6 +58,10 @@ pub struct ClusterStatus {
     /// The indexes that are not ready, of the tables that the principal may read. Absent if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unready_indexes: Vec<IndexInfo>,
+    /// The backfills and the unfinished row checks of the reachable members, for the tables that the
+    /// principal may read. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub table_scans: Vec<TableScan>,
     /// All voters and learners.
     pub members: Vec<Member>,
     /// The application's singletons. Absent if there are none.

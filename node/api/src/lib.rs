@@ -25,6 +25,7 @@ mod open_enum;
 #[cfg(feature = "openapi")]
 pub mod schema;
 pub mod sessions;
+pub mod tables;
 pub mod tokens;
 pub mod txn;
 pub mod verification;

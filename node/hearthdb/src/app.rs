@@ -11,13 +11,13 @@ use axum::{BoxError, Router};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_http::endpoint::Endpoint;
-use hearthdb_store::backend::Declaration;
 use hearthdb_store::{Error, Store};
 use tower::Service;
 
 use crate::config::program::{ApplicationSettings, Program};
 use crate::context::Context;
 use crate::dev::DevCluster;
+use crate::schema::Schema;
 use crate::settings::Settings;
 use crate::singleton::{JobStart, Singleton};
 use crate::worker::WorkerDeclaration;
@@ -53,8 +53,7 @@ pub struct App {
     pub(crate) router: Option<Router>,
     pub(crate) singletons: Vec<Singleton>,
     pub(crate) workers: Vec<WorkerDeclaration>,
-    /// Each index, or the reason why it is invalid.
-    pub(crate) indexes: Vec<Result<Declaration, String>>,
+    pub(crate) schema: Schema,
     pub(crate) setup: Option<Setup>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
     pub(crate) endpoints: Option<Endpoints>,
@@ -76,7 +75,7 @@ impl App {
             router: None,
             singletons: Vec::new(),
             workers: Vec::new(),
-            indexes: Vec::new(),
+            schema: Schema::default(),
             setup: None,
             shutdown_hooks: Vec::new(),
             endpoints: None,
@@ -289,6 +288,16 @@ impl App {
     pub fn dev(self, prepare: fn(&mut DevCluster) -> io::Result<()>) -> Self {
         assert!(self.dev.is_none(), "App::dev was called twice. Combine the two functions");
         Self { dev: Some(prepare), ..self }
+    }
+}
+
+impl App {
+    /// Returns whether anything runs on the application's runtime, and so can block it.
+    pub(crate) fn has_code(&self) -> bool {
+        self.program.has_router
+            || !self.singletons.is_empty()
+            || !self.workers.is_empty()
+            || !self.schema.is_empty()
     }
 }
 

@@ -137,7 +137,7 @@ impl Node {
         self.context.store()
     }
 
-    /// Waits until the indexes are built and the setup has finished, and then for [`Context::ready`].
+    /// Waits for the indexes, the backfills, the setup and the row check, and then for [`Context::ready`].
     ///
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
@@ -183,11 +183,16 @@ impl Node {
         drop(self.thread.join());
     }
 
-    /// Like [`Node::ready`], but does not wait for the repair of an index that cannot be built.
-    pub(crate) async fn ready_unless_index_fails(&self) -> Result<(), NodeError> {
+    /// Like [`Node::ready`], but does not wait for the correction of rows that hold up the start.
+    pub(crate) async fn ready_unless_rows_fail(&self) -> Result<(), NodeError> {
+        let current_failure = || {
+            let state = self.context.state()?;
+            let index = state.indexes.failure.lock().clone();
+            index.or_else(|| state.table_scans.failure())
+        };
         let failure = async {
             loop {
-                match self.context.state().and_then(|it| it.indexes.failure.lock().clone()) {
+                match current_failure() {
                     Some(failure) => return anyhow!(failure),
                     None => tokio::time::sleep(Duration::from_millis(10)).await,
                 }

@@ -44,7 +44,7 @@ pub enum NodeErrorKind {
     /// The node was refused at its start: its peers or its data directory belong to another cluster,
     /// application or node.
     Membership,
-    /// The application's setup failed, an index is invalid, or its routes or jobs conflict.
+    /// The application's setup failed, a declaration is invalid, or its routes or jobs conflict.
     Application,
     /// Anything else, such as a lack of threads. A later version may give it another kind.
     Other,
@@ -124,10 +124,8 @@ impl fmt::Display for NodeError {
 
 impl fmt::Debug for NodeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeError")
-            .field("kind", &self.kind)
-            .field("message", &self.to_string())
-            .finish()
+        // This is what `unwrap` and `main` print, and the message may have a line for each row.
+        write!(f, "{:?}: {self}", self.kind)
     }
 }
 

@@ -30,6 +30,7 @@
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
 //! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
+//! | change a table, and check its rows before a release serves | [`App::table`], [`App::backfill`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
 //! | test on three nodes | [`testing::Cluster`] |
@@ -61,7 +62,6 @@ mod context;
 mod dev;
 mod embedded;
 mod error;
-mod indexes;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -69,6 +69,7 @@ mod process;
 mod quorum_guard;
 mod reaper;
 mod recovery;
+mod schema;
 pub mod settings;
 mod singleton;
 pub mod testing;

@@ -58,7 +58,7 @@ fn main(app: App) -> ExitCode {
     };
     // Otherwise, each node of `dev` would report this, and `--check-config` would not.
     let is_store_only = matches!(&action, Action::Node(options) if options.is_store_only);
-    if !is_store_only && let Err(error) = app.check_indexes() {
+    if !is_store_only && let Err(error) = app.schema.validate() {
         print_error(&error.to_string());
         return ExitCode::FAILURE;
     }

@@ -10,6 +10,7 @@
 
 import { agesView } from './ages.js';
 import { getAuthorization, getJson, setCredentials } from './api.js';
+import { backfillsView } from './backfills.js';
 import { update } from './dom.js';
 import { indexesView } from './indexes.js';
 import { keysView } from './keys.js';
@@ -25,6 +26,7 @@ const VIEWS = {
   members: membersView,
   keys: keysView,
   indexes: indexesView,
+  backfills: backfillsView,
   queues: queuesView,
   ages: agesView,
   locks: locksView,

@@ -44,7 +44,8 @@ export const renderDataStats = ({ backup, history, quota }) => [
 ];
 
 /** Returns the problems that need an operator even if every member is healthy. */
-export function renderWarnings({ backup, queues = [], unready_indexes: indexes = [] }) {
+export function renderWarnings(cluster) {
+  const { backup, queues = [], unready_indexes: indexes = [], table_scans: scans = [] } = cluster;
   const warn = (text, label, href) =>
     el('p', { className: 'notice warn' }, text, ' ', el('a', { href }, label));
   const guide = ['How to back up', link('runbook', { page: 'back-up-and-restore' })];
@@ -57,6 +58,8 @@ export function renderWarnings({ backup, queues = [], unready_indexes: indexes =
       warn(`The last backup failed or was skipped on ${backup.failing.join(', ')}.`, 'Show the log',
         link('logs', { text: 'backup' })),
     builds > 0 && warn(`${formatCount(builds, 'index build')} failed.`, 'Show indexes', '#indexes'),
+    scans.some(scan => scan.rows_failed > 0) &&
+      warn('Some rows fail a backfill, or the check of a new release.', 'Show them', '#backfills'),
     jobs > 0 && warn(`${formatCount(jobs, 'job')} failed.`, 'Show queues', '#queues'),
   ];
 }

@@ -19,7 +19,8 @@ use crate::{Code, Error, Result, value};
 /// [`Name`] of the type `K`.
 ///
 /// A table needs no creation. Declare it as a constant, and end its prefix with a separator, so that
-/// it does not overlap another: `const LINKS: Table<String> = Table::new("links/")`.
+/// it does not overlap another: `const LINKS: Table<String> = Table::new("links/")`. Pass it to
+/// `App::table`, so that each release checks its rows.
 ///
 /// ```
 /// use hearth::{Id, Table};

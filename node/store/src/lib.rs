@@ -19,6 +19,8 @@ mod name;
 pub mod queue;
 mod range;
 mod read;
+#[doc(hidden)]
+pub mod schema;
 mod selection;
 mod sequenced_key;
 mod transaction;

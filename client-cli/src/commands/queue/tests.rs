@@ -16,6 +16,12 @@ fn status() -> Reply {
         "quorum": 1,
         "members": [{"name": "n1"}],
         "singletons": [{"name": "shop/clean", "node": "n1"}, {"name": "shop/\u{1b}", "node": null}],
+        "table_scans": [
+            {"table": "orders/", "node": "n1", "state": "failed", "rows_done": 9, "rows_remaining": 0,
+                "rows_changed": 0, "rows_unchanged": 0, "rows_failed": 1, "failures": [{"key": "orders/7", "error": "no \u{1b}"}]},
+            {"backfill": "handles", "table": "users/", "node": "n1", "state": "scanning",
+                "rows_done": 1000, "rows_remaining": 3000, "rows_changed": 998, "rows_unchanged": 2, "rows_failed": 0},
+        ],
         "queues": [
             {"name": "mail", "node": "n1", "waiting": 7, "running": 4, "failed": 2, "overdue_ms": 0},
             {"name": "old", "node": null, "waiting": 1, "running": 0, "failed": 0, "overdue_ms": 9000},

@@ -79,6 +79,7 @@ pub struct NodeOptions {
     pub(crate) rejoin_if_removed: bool,
     pub(crate) is_compute_only: bool,
     pub(crate) is_store_only: bool,
+    pub(crate) skips_row_check: bool,
     pub(crate) application_settings: ApplicationSettings,
     /// Number of file descriptors that the application has reserved.
     pub(crate) application_descriptors: usize,
@@ -208,6 +209,7 @@ impl NodeOptions {
             rejoin_if_removed: s.cluster_rejoin_if_removed,
             is_compute_only: s.compute_only,
             is_store_only: s.store_only,
+            skips_row_check: s.skip_row_check,
             application_settings: Box::new(()),
             application_descriptors: 0,
             store: store_options(s),

@@ -154,6 +154,10 @@ keys! {
         /// node votes and serves Hearth's API, but is not ready. With accept_application, it stands
         /// in for that application, and renames nothing
         pub store_only: bool,
+        /// Start a new release of the application without checking that it can read its tables, and
+        /// although rows fail its backfills. Requests for such rows fail. Correct the rows before you
+        /// remove this setting
+        pub skip_row_check: bool,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
         pub request_timeout: Duration,

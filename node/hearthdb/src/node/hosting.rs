@@ -54,30 +54,33 @@ impl Application {
         Ok(Self { socket, shared_router, ..Self::default() })
     }
 
-    /// Starts the indexes and the setup of `app`. If it has neither, it is complete, and is returned.
+    /// Starts the schema and the setup of `app`. If it has neither, it is complete, and is returned.
     pub(crate) fn start_setup(
         &mut self,
         mut app: App,
         settings: ApplicationSettings,
+        options: &NodeOptions,
         state: &Arc<NodeState>,
         context: Context,
     ) -> Option<App> {
         app.dev = None;
-        if app.setup.is_none() && app.indexes.is_empty() {
+        if app.setup.is_none() && app.schema.is_empty() {
             return Some(app);
         }
         state.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
-        let indexes = app.declare_indexes(state, context.store());
+        let schema = app.schema.start(state, &context);
         let node = Arc::clone(state);
+        let skips_row_check = options.skips_row_check;
         let complete = async move {
-            indexes.await?;
+            schema.await?;
             if let Some(setup) = app.setup.take() {
                 app = setup(app, settings, context.clone()).await?;
-                app.check_indexes()?;
-                app.declare_indexes(&node, context.store()).await?;
+                app.schema.validate()?;
+                app.schema.start(&node, &context).await?;
             }
+            app.schema.admit(app.program.version, &node, &context, skips_row_check).await;
             Ok(app)
         };
         self.setup.spawn_on(complete, &state.application_runtime);

@@ -115,7 +115,7 @@ pub(crate) async fn serve(
     if options.is_store_only {
         app = App::new(app.program.name, app.program.version);
     }
-    app.check_indexes()?;
+    app.schema.validate()?;
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
@@ -141,7 +141,7 @@ pub(crate) async fn serve(
             "store_only is set, so this node runs no setup, routes or jobs, and is not ready"
         );
         state.application_health.set_state(ApplicationState::StoreOnly);
-    } else if app.program.has_router || !app.singletons.is_empty() || !app.workers.is_empty() {
+    } else if app.has_code() {
         tokio::spawn(watchdog::run(Arc::clone(&state)));
     }
     // Alerts take the youngest backup of any node, so one without a store must report none.
@@ -154,7 +154,7 @@ pub(crate) async fn serve(
         endpoints.extend(start(&*settings, context.clone()).map_err(|it| anyhow!(it))?);
     }
     let ((stop, stopped), mut tasks) = (watch::channel(false), Vec::new());
-    if let Some(app) = application.start_setup(app, settings, &state, context.clone()) {
+    if let Some(app) = application.start_setup(app, settings, &options, &state, context.clone()) {
         let served =
             application.serve(app, &state, &context, &options, &security, stopped.clone()).await;
         tasks.extend(served.map_err(|error| NodeError::new(Kind::Application, error))?);

@@ -9,6 +9,7 @@ use hearthdb_raft::{RaftStore, StoreOptions, stored_name};
 use hearthdb_server::request::admission::AdmissionGate;
 use hearthdb_server::request::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
+use hearthdb_server::request::table_scans;
 use hearthdb_server::security::Security;
 use hearthdb_server::transactions::scheduler::{Scheduler, turns};
 use prometheus::{IntGauge, Opts};
@@ -87,6 +88,9 @@ pub(super) fn publish_store(
                 watchdog::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;
                     Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())
+                }
+                table_scans::TOPIC => {
+                    Ok(serde_json::json!(node.table_scans.list()).to_string().into())
                 }
                 turns::TOPIC => scheduler.handle_member_request(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),

@@ -4,9 +4,12 @@ mod faults;
 mod network;
 
 use std::fmt;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use hearthdb_store::Store;
 use tempfile::TempDir;
@@ -54,13 +57,14 @@ const OWN_KEYS: [&str; 7] = [
 ///
 /// Nodes are numbered from 0. A method panics if there is no such node.
 pub struct Cluster {
-    app: Box<dyn Fn() -> App + Send + Sync>,
     members: Vec<Member>,
     network: watch::Sender<Network>,
     _directory: TempDir,
 }
 
 struct Member {
+    /// The version of the application that the node's next start runs.
+    release: Arc<dyn Fn() -> App + Send + Sync>,
     config: Config,
     http: Port,
     /// `None` unless the application has its own listener.
@@ -112,20 +116,29 @@ impl Cluster {
                 config = config.set(key, value);
             }
         }
+        let release: Arc<dyn Fn() -> App + Send + Sync> = Arc::new(app);
         let members = ports.into_iter().map(|(name, http, relay)| {
             let config = config.clone().data_dir(directory.path().join(&name)).name(name);
             let config = config.http_listen(http.address).peer_listen(relay.target.address);
             let config = config.peer_advertise(relay.advertised.address);
-            let blocked_workers = Vec::new();
-            Member { config, http, app: None, relay, blocked_workers, node: None, store: None }
+            Member {
+                release: Arc::clone(&release),
+                config,
+                http,
+                app: None,
+                relay,
+                blocked_workers: Vec::new(),
+                node: None,
+                store: None,
+            }
         });
         let (members, network) = (members.collect(), watch::Sender::default());
-        let mut cluster = Self { app: Box::new(app), members, network, _directory: directory };
+        let mut cluster = Self { members, network, _directory: directory };
         // The first node bootstraps the cluster, and does not wait if the others are listening.
         for node in (0..nodes).rev() {
             cluster.spawn(node).await?;
         }
-        cluster.wait_until_ready().await?;
+        cluster.wait_until_ready(0..nodes).await?;
         Ok(cluster)
     }
 
@@ -193,33 +206,92 @@ impl Cluster {
     /// nodes then run and are connected, waits until they are ready.
     ///
     /// # Errors
-    /// See [`App::start`]. Also fails if the setup does, or an index cannot be built. The node then keeps running.
+    /// See [`App::start`]. Also fails if the setup does, or if stored rows fail an index, a backfill or
+    /// the row check. The error names them, and the node keeps running.
     pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;
         if 2 * self.reachable().count() > self.members.len() {
-            self.wait_until_ready().await?;
+            self.wait_until_ready(node..node + 1).await?;
         }
         Ok(())
     }
 
-    async fn spawn(&mut self, node: usize) -> Result<(), NodeError> {
-        let (member, app) = (&mut self.members[node], (self.app)());
-        if app.program.has_listener() && member.app.is_none() {
-            let port = member.app.insert(Port::reserve().map_err(NodeError::other)?);
-            member.config = member.config.clone().app_listen(port.address);
+    /// Restarts the nodes one at a time with another version of the application, as a rolling upgrade
+    /// does. To roll back, pass the old version.
+    ///
+    /// ```
+    /// use hearth::{App, Table, testing::Cluster};
+    ///
+    /// const PRICES: Table<i64> = Table::new("prices/");
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), hearth::BoxError> {
+    /// let mut cluster = Cluster::start(3, || App::new("shop", "1").table(PRICES)).await?;
+    /// cluster.store(0).put(PRICES.key("tea"), &-5).await?;
+    ///
+    /// let unsigned = || App::new("shop", "2").table(Table::<u64>::new("prices/"));
+    /// let error = cluster.upgrade(unsigned).await.unwrap_err();
+    /// assert!(error.to_string().contains("prices/tea"));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Stops at the first node that fails to [restart](Cluster::restart).
+    pub async fn upgrade(
+        &mut self,
+        app: impl Fn() -> App + Send + Sync + 'static,
+    ) -> Result<(), NodeError> {
+        let app = Arc::new(app);
+        for node in 0..self.members.len() {
+            let app = Arc::clone(&app);
+            self.upgrade_node(node, move || app()).await?;
         }
-        let started = app.start(member.config.clone()).await?;
+        Ok(())
+    }
+
+    /// Restarts one node with another version of the application, which it keeps at later restarts. The
+    /// other nodes keep theirs, so a test can use two versions at once.
+    ///
+    /// # Errors
+    /// See [`Cluster::restart`].
+    pub async fn upgrade_node(
+        &mut self,
+        node: usize,
+        app: impl Fn() -> App + Send + Sync + 'static,
+    ) -> Result<(), NodeError> {
+        self.members[node].release = Arc::new(app);
+        self.restart(node).await
+    }
+
+    async fn spawn(&mut self, node: usize) -> Result<(), NodeError> {
+        let member = &mut self.members[node];
+        let app = (member.release)();
+        let mut config = member.config.clone();
+        if app.program.has_listener() {
+            let port =
+                member.app.take().map_or_else(Port::reserve, Ok).map_err(NodeError::other)?;
+            config = config.app_listen(member.app.insert(port).address);
+        } else {
+            member.app = None;
+        }
+        let started = app.start(config).await?;
         let started = member.node.insert(started);
         member.store = Some(started.store());
         let _runtime = started.runtimes.node.enter();
         member.relay.spawn(node_name(node), self.network.clone()).map_err(NodeError::other)
     }
 
-    async fn wait_until_ready(&self) -> Result<(), NodeError> {
-        let ready = try_join_all(Vec::from_iter(
-            self.reachable().map(|(_, node)| node.ready_unless_index_fails()),
-        ));
+    /// Waits for all reachable nodes. Only those in `started` must be able to run their application.
+    async fn wait_until_ready(&self, started: Range<usize>) -> Result<(), NodeError> {
+        let ready = self.reachable().map(|(number, node)| {
+            let is_started = started.contains(&number);
+            node.ready_unless_rows_fail().map(move |result| match result {
+                Err(error) if !is_started && error.kind() == NodeErrorKind::Application => Ok(()),
+                result => result,
+            })
+        });
+        let ready = try_join_all(Vec::from_iter(ready));
         timeout(TIMEOUT, ready)
             .await
             .map_err(|_| NodeError::other(anyhow!("the nodes were not ready within a minute")))?

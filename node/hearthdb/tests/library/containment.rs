@@ -81,8 +81,7 @@ async fn a_row_that_fails_every_setup_can_be_corrected() {
     }
     api(&cluster, 0).request_ok("PUT /v1/kv/limit", "10").await.unwrap();
     for node in 0..3 {
-        // This also reports the nodes that have yet to be restarted.
-        assert_eq!(cluster.restart(node).await.is_ok(), node == 2);
+        cluster.restart(node).await.unwrap();
     }
     assert_eq!(client(&cluster, 0).get("/").await.unwrap().text(), "ok");
 }

@@ -22,6 +22,7 @@ mod rows;
 mod singleton;
 mod startup;
 mod store;
+mod tables;
 mod transactions;
 
 use std::net::SocketAddr;

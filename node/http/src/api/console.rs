@@ -30,6 +30,7 @@ macro_rules! embed {
 const FILES: &[(&str, &str)] = embed![
     "ages.js",
     "api.js",
+    "backfills.js",
     "chart.js",
     "compute.js",
     "console.css",
@@ -71,8 +72,8 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, keys, indexes, queues, age lists, locks, sessions and logs. It
-/// loads no external resources.
+/// A page that shows members, keys, indexes, backfills, queues, age lists, locks, sessions and logs.
+/// It loads no external resources.
 #[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(

@@ -76,6 +76,22 @@ impl DeclaredIndexes {
         Ok(())
     }
 
+    /// Like [`DeclaredIndexes::check_put`], but ignores the indexes that are not ready. They may be
+    /// waiting for the very rows that a backfill writes, and their builds check those.
+    pub(crate) fn check_backfill_put(
+        &self,
+        store: &RaftStore,
+        key: &str,
+        json: &[u8],
+    ) -> Result<(), Problem> {
+        for (definition, index) in self.indexes.read().iter() {
+            if key.starts_with(definition.prefix()) && store.is_index_ready(definition.name()) {
+                index.declaration.check_put(json)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Describes the first index that is not ready. The probes are public, so this names no row.
     pub(crate) fn unready_reason(&self, view: &State) -> Option<String> {
         if self.failure.lock().is_some() {

@@ -45,7 +45,8 @@ pub fn setup_check(node: &NodeState) -> Option<Check> {
         _ => {
             let store = node.store.get();
             let index = store.and_then(|it| node.indexes.unready_reason(&it.unchecked_view()));
-            index.unwrap_or_else(|| "the application's setup has not finished".to_owned())
+            let reason = index.or_else(|| node.table_scans.unready_reason());
+            reason.unwrap_or_else(|| "the application's setup has not finished".to_owned())
         }
     };
     Some(("setup", Err(reason)))

@@ -35,4 +35,5 @@ pub mod record;
 pub mod rejections;
 pub(crate) mod store_cell;
 pub mod streams;
+pub mod table_scans;
 pub(crate) mod throttle;

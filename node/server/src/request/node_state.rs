@@ -35,6 +35,7 @@ use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
+use crate::request::table_scans::TableScans;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
 pub const ETCD_URL_TOPIC: &str = "etcd_url";
@@ -104,10 +105,11 @@ pub struct NodeState {
     pub public: Authorization,
     /// See [`Hosting`].
     pub application_runtime: Handle,
-    /// Whether the application's setup, or the build of its indexes, has yet to finish.
+    /// Whether the application's setup, or the preparation of its tables, has yet to finish.
     pub is_setting_up: AtomicBool,
     pub application_health: ApplicationHealth,
     pub indexes: DeclaredIndexes,
+    pub table_scans: TableScans,
     /// The application's part of the OpenAPI document, set at startup if it has one.
     pub application_openapi: OnceLock<&'static str>,
     /// The OpenAPI document, once it has been requested.
@@ -167,6 +169,7 @@ impl NodeState {
             is_setting_up: AtomicBool::new(false),
             application_health: ApplicationHealth::register(&registry)?,
             indexes: DeclaredIndexes::default(),
+            table_scans: TableScans::register(&registry)?,
             application_openapi: OnceLock::new(),
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),

@@ -11,6 +11,7 @@ use hearthdb_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
 use crate::request::admission::Work;
 use crate::request::budget::Permit;
 use crate::request::caller::Caller;
+use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
 use crate::transactions::convert::{key_text, to_range, to_range_request};
 use crate::transactions::local_store::LocalStore;
@@ -23,6 +24,8 @@ const PENDING_REVISION: u64 = u64::MAX;
 /// The number of pending writes that an attempt may have read when it counts another. Each adds up to
 /// two conditions.
 const PENDING_READS_MAX: usize = 32;
+/// Each transaction of a backfill is a bulk request, however few rows it has.
+const BACKFILL_COST: Cost = Cost(Cost::ORDINARY_MAX.0 + 1);
 
 pub(super) struct LocalAttempt {
     pub(super) store: Arc<LocalStore>,
@@ -46,6 +49,10 @@ pub(super) struct LocalAttempt {
 impl LocalAttempt {
     pub(super) async fn begin(store: Arc<LocalStore>, progress: Progress) -> Result<Self, Problem> {
         let caller = store.caller().await?;
+        if store.is_backfill {
+            // Before the view, because a wait between the reads and the commit invites conflicts.
+            caller.pace(BACKFILL_COST).await?;
+        }
         let node = &caller.node;
         let slot =
             setup::retry_during_setup(node, || store.scheduler.schedule(node, &progress)).await?;
@@ -131,7 +138,7 @@ impl LocalAttempt {
     ) -> Result<RangePage, Problem> {
         self.authorize_read(&KeyRange::prefix(index.prefix())).await?;
         let Some(page) = self.view.index_range(index.name(), request) else {
-            if setup::needs_indexes(&self.caller.node, &self.view) {
+            if !self.store.is_backfill && setup::needs_indexes(&self.caller.node, &self.view) {
                 self.awaits_indexes.store(true, Ordering::Relaxed);
             }
             return Err(Problem::index_unavailable(&self.view, index.name()));

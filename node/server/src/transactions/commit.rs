@@ -20,7 +20,12 @@ pub(super) async fn commit(
     commit: Commit,
 ) -> Result<CommitOutcome, Problem> {
     authorize(&mut attempt.caller, &commit).await?;
-    if attempt.awaits_indexes.load(Ordering::Relaxed)
+    if attempt.store.is_backfill {
+        let store = attempt.caller.store().await?;
+        for (key, json) in puts(&commit) {
+            attempt.caller.node.indexes.check_backfill_put(store, key, json)?;
+        }
+    } else if attempt.awaits_indexes.load(Ordering::Relaxed)
         || check_indexes(&attempt.caller, &commit).await.is_err()
     {
         // The wait may be long, so it must hold neither a view nor a slot.
@@ -61,12 +66,14 @@ async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> 
 /// Fails if a row would be missing from a declared index, or escape a unique one.
 async fn check_indexes(caller: &Caller, commit: &Commit) -> Result<(), Problem> {
     let store = caller.store().await?;
-    for operation in &commit.operations {
-        if let Operation::Put { key, value, .. } = operation {
-            caller.node.indexes.check_put(store, key, value)?;
-        }
-    }
-    Ok(())
+    puts(commit).try_for_each(|(key, json)| caller.node.indexes.check_put(store, key, json))
+}
+
+fn puts(commit: &Commit) -> impl Iterator<Item = (&str, &[u8])> {
+    commit.operations.iter().filter_map(|operation| match operation {
+        Operation::Put { key, value, .. } => Some((key.as_str(), &value[..])),
+        _ => None,
+    })
 }
 
 async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Problem> {

@@ -24,6 +24,8 @@ pub struct LocalStore {
     pub(super) authorization: Authorization,
     /// The lock that every write and transaction requires.
     pub(super) fence: Option<Fence>,
+    /// See [`LocalStore::for_backfills`].
+    pub(super) is_backfill: bool,
     writes: WriteCounts,
     /// The store that counts the writes of this one.
     parent: Option<Arc<Self>>,
@@ -54,19 +56,30 @@ impl LocalStore {
         authorization: Authorization,
         fence: Option<Fence>,
     ) -> Arc<Self> {
-        let scheduler = Arc::clone(scheduler);
-        Arc::new(Self { scheduler, authorization, fence, writes: <_>::default(), parent: None })
+        Arc::new(Self { fence, ..Self::plain(scheduler, authorization) })
+    }
+
+    fn plain(scheduler: &Arc<Scheduler>, authorization: Authorization) -> Self {
+        Self {
+            scheduler: Arc::clone(scheduler),
+            authorization,
+            fence: None,
+            is_backfill: false,
+            writes: WriteCounts::default(),
+            parent: None,
+        }
+    }
+
+    /// Returns a store whose transactions give way to ordinary writes, and never wait for an index.
+    pub fn for_backfills(scheduler: &Arc<Scheduler>) -> Store {
+        let authorization = Authorization::application("(backfill)");
+        Store::new(Arc::new(Self { is_backfill: true, ..Self::plain(scheduler, authorization) }))
     }
 
     /// Returns a store for another principal, whose writes count as writes of this one.
     pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
-        Store::new(Arc::new(Self {
-            scheduler: Arc::clone(&self.scheduler),
-            authorization,
-            fence: None,
-            writes: <_>::default(),
-            parent: Some(Arc::clone(self)),
-        }))
+        let parent = Some(Arc::clone(self));
+        Store::new(Arc::new(Self { parent, ..Self::plain(&self.scheduler, authorization) }))
     }
 
     /// Returns the typed interface to this backend.

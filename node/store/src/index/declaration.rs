@@ -99,7 +99,7 @@ impl Declaration {
 
     /// Returns a field whose value the index cannot see in a stored row, although the type requires
     /// the field or supplies a value, as with an alias or a default.
-    pub(super) fn missing_field(&self, stored: &[u8]) -> Option<Field<'_>> {
+    pub fn missing_field(&self, stored: &[u8]) -> Option<Field<'_>> {
         let has_value = |field: Field<'_>, row| field.value(row).is_ok_and(|json| json != b"null");
         let mut empty =
             self.definition.fields().filter(|field| !has_value(*field, stored)).peekable();

@@ -1,7 +1,7 @@
 //! Typed indexes. A query is a range of the positions that `hearthdb_index` defines.
 
 pub(crate) mod declaration;
-mod probe;
+pub(crate) mod probe;
 pub(crate) mod term;
 #[cfg(test)]
 mod tests;
@@ -111,6 +111,11 @@ impl<T, K, V> Index<T, K, V> {
         let Self { table, fields, is_unique, term, .. } = self.clone();
         let term = term.and_then(|term| term.with_part(&value));
         Index { table, fields, is_unique, term, value: PhantomData }
+    }
+
+    #[doc(hidden)]
+    pub fn table(&self) -> &Table<T, K> {
+        &self.table
     }
 
     fn definition(&self) -> Result<IndexDefinition, String> {

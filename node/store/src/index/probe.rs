@@ -124,6 +124,19 @@ pub(super) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
     shape
 }
 
+/// Returns the top-level fields that `T` reads, if it is a struct. An alias is among them if the type of
+/// its field accepts no sample.
+pub(crate) fn columns<T: DeserializeOwned>() -> Vec<String> {
+    // An enum would list its variants.
+    let is_object = matches!(probe::<T>(&[]).kind, Kind::Other(_));
+    let names = match probe::<T>(&["\0"]).kind {
+        Kind::Missing(names) if is_object => names,
+        _ => &[],
+    };
+    let own_names = names.iter().filter(|name| probe::<T>(&[name]).alias_of.is_none());
+    own_names.map(|name| (*name).to_owned()).collect()
+}
+
 /// Splits the name of a tuple type into those of its parts. Any other type has none.
 fn part_names(tuple: &str) -> impl Iterator<Item = &str> {
     let parts = tuple.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));

@@ -5,6 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 
 use futures_util::TryStreamExt;
+use hearthdb_api::tables::RowFailure;
 use hearthdb_index::{IndexDefinition, has_null};
 
 use crate::backend::{Declaration, KeyRange};
@@ -21,17 +22,17 @@ pub struct Violations {
     pub rows: u64,
     /// Whether one of them lacks a field.
     pub has_missing_field: bool,
-    /// Descriptions of the first hundred, with their keys.
-    pub examples: Vec<String>,
-    /// The keys in `examples`.
+    /// The first hundred.
+    pub examples: Vec<RowFailure>,
+    /// The keys in `examples`, including those of the rows that they duplicate.
     pub keys: Vec<String>,
 }
 
 impl Violations {
-    fn add_example(&mut self, keys: &[&str], describe: impl FnOnce() -> String) {
+    fn add_example(&mut self, key: &str, duplicate: Option<&str>, error: impl FnOnce() -> String) {
         if self.examples.len() < EXAMPLES_MAX {
-            self.examples.push(describe());
-            self.keys.extend(keys.iter().map(|key| (*key).to_owned()));
+            self.examples.push(RowFailure { key: key.to_owned(), error: error() });
+            self.keys.extend(duplicate.into_iter().chain([key]).map(str::to_owned));
         }
     }
 }
@@ -52,13 +53,11 @@ impl Store {
                 (Some(field), _) => {
                     found.rows += 1;
                     found.has_missing_field = true;
-                    found.add_example(&[key], || {
-                        format!("{key:?} lacks the field {:?}", field.path)
-                    });
+                    found.add_example(key, None, || format!("lacks the field {:?}", field.path));
                 }
                 (None, Err(error)) => {
                     found.rows += 1;
-                    found.add_example(&[key], || format!("{key:?} cannot be indexed: {error}"));
+                    found.add_example(key, None, || format!("cannot be indexed: {error}"));
                 }
                 (None, Ok(Some(term))) if index.is_unique() && !has_null(term.as_bytes()) => {
                     hashes.push(hasher.hash_one(term));
@@ -77,9 +76,7 @@ impl Store {
         let name = |key: &str, json: &[u8]| {
             let Ok(Some(term)) = index.term(json) else { return };
             if let Some(first) = first_keys.get(&term) {
-                found.add_example(&[first, key], || {
-                    format!("{key:?} has the same value as {first:?}")
-                });
+                found.add_example(key, Some(first), || format!("has the same value as {first:?}"));
             } else if first_keys.len() < EXAMPLES_MAX
                 && repeated.binary_search(&hasher.hash_one(&term)).is_ok()
             {

@@ -14,6 +14,7 @@ use std::fmt::{Display, Write};
 use std::ops::{Bound, RangeBounds};
 
 use hearthdb_api::limits::KEY_BYTES_MAX;
+use hearthdb_api::tables::KeyType;
 pub use part::NamePart;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 
@@ -51,6 +52,25 @@ pub trait Name: Sized + Send + Sync + 'static + ToName<Self> {
     /// May also accept text that no name is encoded as.
     #[doc(hidden)]
     fn parse_name(text: &str) -> Option<Self>;
+
+    #[doc(hidden)]
+    fn key_types() -> Vec<KeyType> {
+        vec![key_type::<Self>()]
+    }
+}
+
+/// Recognizes the encoding of a part by the texts that it accepts, which also works for a newtype.
+fn key_type<P: Name>() -> KeyType {
+    let accepts = |text: &str| decode_name::<P>(text, 0).is_ok();
+    let samples = [
+        (KeyType::String, "1".to_owned()),
+        (KeyType::String, "a".to_owned()),
+        (KeyType::Integer, key_text::<u64>("", &1)),
+        (KeyType::Integer128, key_text::<u128>("", &1)),
+        (KeyType::Boolean, "true".to_owned()),
+        (KeyType::Uuid, uuid::Uuid::max().to_string()),
+    ];
+    samples.into_iter().find(|(_, text)| accepts(text)).map_or(KeyType::String, |(kind, _)| kind)
 }
 
 /// An argument for a [`Name`] of the type `K`. The name and each of its parts may be borrowed, and
@@ -178,6 +198,10 @@ macro_rules! impl_tuple {
         impl<$($part: Name,)+ L: Name> Name for ($($part,)+ L) {
             fn parse_name(mut text: &str) -> Option<Self> {
                 Some(($(take_leading_part::<$part>(&mut text)?,)+ L::parse_name(text)?))
+            }
+
+            fn key_types() -> Vec<KeyType> {
+                vec![$(key_type::<$part>(),)+ key_type::<L>()]
             }
         }
 

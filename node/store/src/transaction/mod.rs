@@ -131,7 +131,13 @@ impl Transaction {
         self.writes.lock().check().map(|()| count)
     }
 
-    async fn get_json(&self, key: &str) -> Result<Option<Bytes>> {
+    /// Returns the number of writes so far, or the error of an invalid one.
+    pub(crate) fn write_count(&self) -> Result<usize> {
+        let writes = self.writes.lock();
+        writes.check().map(|()| writes.count)
+    }
+
+    pub(crate) async fn get_json(&self, key: &str) -> Result<Option<Bytes>> {
         self.writes.lock().check()?;
         let change = self.writes.lock().change(key);
         let entry = match change {

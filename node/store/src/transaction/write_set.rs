@@ -53,6 +53,8 @@ pub(super) struct WriteSet {
     deleted_keys: u64,
     changes: BTreeMap<String, Change>,
     value_bytes: usize,
+    /// The number of writes so far, including those that later ones have replaced.
+    pub(super) count: usize,
     /// The keys whose only change is an enqueue.
     pub(super) enqueued: BTreeSet<String>,
     /// The keys that the closure has read, with their values. A put of one is an update.
@@ -134,6 +136,7 @@ impl WriteSet {
             (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),
             (_, change) => change,
         };
+        self.count += 1;
         self.enqueued.remove(&key);
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
@@ -150,6 +153,7 @@ impl WriteSet {
     pub(super) fn delete_range(&mut self, range: KeyRange, count: u64) -> Result<()> {
         self.changes.retain(|key, _| !range.contains(key));
         self.value_bytes = self.changes.values().map(Change::value_bytes).sum();
+        self.count += 1;
         self.deleted_ranges.push(range);
         self.deleted_keys += count;
         self.check_limits()

@@ -13,11 +13,12 @@ use axum::Json;
 use axum::http::Uri;
 use hearthdb_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearthdb_api::membership::MemberRole;
-use hearthdb_raft::{MemberStatus, quorum};
+use hearthdb_raft::{Action, KeyRange, MemberStatus, quorum};
 use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_server::request::table_scans;
 
 use crate::api::{history, indexes};
 use crate::openapi::errors;
@@ -37,12 +38,25 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 ))]
 pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
-    let status = collect_status(&caller.node).await?;
-    let unready_indexes = indexes::unready(&caller, &caller.store().await?.unchecked_view());
-    Ok(Json(ClusterStatus { unready_indexes, ..status }))
+    let store = caller.store().await?;
+    let (status, mut table_scans) =
+        tokio::join!(collect_status(&caller.node), table_scans::query_members(store));
+    let may_read =
+        |prefix| caller.authorize(Action::Read, "table", &KeyRange::prefix(prefix)).is_ok();
+    // A scan counts rows and may name them, so it requires access to the whole table.
+    table_scans.retain(|scan| may_read(scan.table.clone()));
+    // The error of a closure may quote any table that it has read.
+    if !may_read(String::new()) {
+        let backfills = table_scans.iter_mut().filter(|scan| scan.backfill.is_some());
+        for failure in backfills.flat_map(|scan| &mut scan.failures) {
+            "see the node's log".clone_into(&mut failure.error);
+        }
+    }
+    let unready_indexes = indexes::unready(&caller, &store.unchecked_view());
+    Ok(Json(ClusterStatus { unready_indexes, table_scans, ..status? }))
 }
 
-/// Returns the status without the indexes, whose failures name keys.
+/// Returns the status without the indexes and the table scans, whose failures name keys.
 pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Problem> {
     let store = node.store().await?;
     let ((observed, since), backup) =
@@ -89,6 +103,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         singletons: node.jobs.singletons(store),
         queues: node.jobs.queues(store),
         unready_indexes: Vec::new(),
+        table_scans: Vec::new(),
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))

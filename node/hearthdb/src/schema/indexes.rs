@@ -7,8 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::anyhow;
-use axum::BoxError;
+use hearthdb_api::tables::RowFailure;
 use hearthdb_raft::{
     IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext, index_level,
 };
@@ -16,13 +15,10 @@ use hearthdb_server::request::declared_indexes::is_ready;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_store::backend::{Declaration, Violations};
-use hearthdb_store::{Code, Error, Index, Store};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use hearthdb_store::{Code, Error, Store};
 use tokio::time::{Instant, sleep};
 
-use crate::app::App;
-use crate::error::{NodeError, NodeErrorKind};
+use crate::schema::scan::Report;
 
 /// The local state is polled at a growing interval, so that a short build hardly delays a start.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(5);
@@ -32,59 +28,8 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(10);
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
-impl App {
-    /// Declares an [`Index`], which has an example. The cluster builds it if it is new, and keeps it
-    /// until `hearth index drop`. A [setup](App::setup) can query the indexes that were declared
-    /// outside it, and can declare more.
-    ///
-    /// Until its indexes are built, a node votes and serves Hearth's API, but is not ready, and runs
-    /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
-    /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.
-    ///
-    /// The node does not start if `T` lacks one of the fields, `V` does not match them, or a new index
-    /// on a timestamp, a decimal or a float lacks its cast.
-    pub fn index<T: Serialize + DeserializeOwned, K, V: DeserializeOwned>(
-        mut self,
-        index: impl Into<Index<T, K, V>>,
-    ) -> Self {
-        self.indexes.push(index.into().declaration());
-        self
-    }
-
-    /// Fails if an index does not match its types.
-    pub(crate) fn check_indexes(&self) -> Result<(), NodeError> {
-        match self.indexes.iter().find_map(|index| index.as_ref().err()) {
-            Some(reason) => Err(refusal(reason.clone())),
-            None => Ok(()),
-        }
-    }
-
-    /// Registers the new indexes with `node` at once. The result waits until they are ready, and
-    /// leaves a task that keeps them declared. It fails if an index must not be created.
-    pub(crate) fn declare_indexes(
-        &self,
-        node: &Arc<NodeState>,
-        rows: Store,
-    ) -> impl Future<Output = Result<(), BoxError>> + use<> {
-        let new = self.indexes.iter().flatten().filter(|index| node.indexes.insert(index));
-        let indexes = Vec::from_iter(new.cloned().map(Build::new));
-        let mut builds = Builds { node: Arc::clone(node), rows, indexes };
-        async move {
-            if !builds.indexes.is_empty() && !builds.node.store.is_compute_only {
-                builds.wait().await.map_err(refusal)?;
-                tokio::spawn(builds.maintain());
-            }
-            Ok(())
-        }
-    }
-}
-
-fn refusal(reason: String) -> NodeError {
-    NodeError::new(NodeErrorKind::Application, anyhow!(reason))
-}
-
-/// Indexes that are declared together.
-struct Builds {
+/// Indexes that are built together.
+pub(super) struct Builds {
     node: Arc<NodeState>,
     /// Reads the rows that may violate an index.
     rows: Store,
@@ -92,16 +37,45 @@ struct Builds {
 }
 
 impl Builds {
-    /// Waits until each is ready, unless the feature level is too low for it. That cannot be raised
-    /// before the rolling upgrade has finished, which waits for this node.
-    async fn wait(&mut self) -> Result<(), String> {
+    pub(super) fn new(node: &Arc<NodeState>, rows: Store) -> Self {
+        Self { node: Arc::clone(node), rows, indexes: Vec::new() }
+    }
+
+    pub(super) fn add(&mut self, index: Declaration) {
+        self.indexes.push(Build::new(index));
+    }
+
+    /// Fails if an index must not be created.
+    pub(super) async fn check_casts(&mut self) -> Result<(), String> {
         let mut interval = POLL_INTERVAL_MIN;
         loop {
             if let Some(store) = self.node.store.get() {
-                // A program that must be corrected should leave no new index behind.
                 for index in &mut self.indexes {
                     index.check_cast(store).await?;
                 }
+            }
+            if self.indexes.iter().all(|index| index.next_check != Check::Cast) {
+                return Ok(());
+            }
+            sleep(interval).await;
+            interval = (interval + interval / 8).min(POLL_INTERVAL_MAX);
+        }
+    }
+
+    /// Builds the indexes, and leaves a task that keeps them declared.
+    pub(super) async fn start(mut self) {
+        if !self.indexes.is_empty() {
+            self.wait().await;
+            tokio::spawn(self.maintain());
+        }
+    }
+
+    /// Waits until each is ready, unless the feature level is too low for it. That cannot be raised
+    /// before the rolling upgrade has finished, which waits for this node.
+    async fn wait(&mut self) {
+        let mut interval = POLL_INTERVAL_MIN;
+        loop {
+            if let Some(store) = self.node.store.get() {
                 for index in &mut self.indexes {
                     index.advance(&self.node, &self.rows, store).await;
                 }
@@ -110,7 +84,7 @@ impl Builds {
                 let view = store.unchecked_view();
                 if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
                     self.indexes.iter().for_each(|index| index.warn_if_deferred(&view));
-                    return Ok(());
+                    return;
                 }
             }
             sleep(interval).await;
@@ -244,11 +218,10 @@ impl Build {
     }
 
     /// Takes the next step towards a ready index, and logs the progress.
-    async fn advance(&mut self, node: &NodeState, rows: &Store, store: &RaftStore) {
+    async fn advance(&mut self, node: &Arc<NodeState>, rows: &Store, store: &RaftStore) {
         let status = self.status(&store.unchecked_view());
         let started = Instant::now();
         let result = match status {
-            _ if self.next_check == Check::Cast => return,
             Some(status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. }) => {
                 self.report(&status);
                 Ok(())
@@ -271,7 +244,19 @@ impl Build {
                 violations
             }
         };
+        self.publish(node, &violations);
         node.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
+    }
+
+    /// Shows the rows in the status and the metrics. The cluster may not know the index yet.
+    fn publish(&self, node: &Arc<NodeState>, violations: &Violations) {
+        let mut report = Report::new(node, self.declaration.definition.prefix(), None);
+        report.status.index = Some(self.name().to_owned());
+        for RowFailure { key, error } in &violations.examples {
+            report.fail(key.as_bytes().into(), error);
+        }
+        report.forgotten_failures = violations.rows.saturating_sub(report.failures.len() as u64);
+        report.end_check();
     }
 
     /// Starts a build, once no row violates the index. `failure` is the reason why the last one failed.
@@ -339,7 +324,9 @@ impl Build {
     }
 
     /// Logs a failure if it is new, and delays the next attempt by at least the time of this one.
-    fn fail(&mut self, cause: &str, examples: &[String], attempt_time: Duration) {
+    fn fail(&mut self, cause: &str, examples: &[RowFailure], attempt_time: Duration) {
+        let examples = examples.iter().map(|RowFailure { key, error }| format!("{key:?} {error}"));
+        let examples = Vec::from_iter(examples);
         let index = self.name();
         let summary = format!("the index {index} cannot be built: {cause}");
         let failure = examples.iter().fold(summary.clone(), |text, line| text + "\n" + line);
@@ -364,7 +351,7 @@ fn describe(violations: &Violations) -> String {
     );
     if violations.has_missing_field {
         cause += ". An index sees only the stored JSON, and no alias or default. Keep the stored name \
-                  of a renamed field, and rewrite the table to store a default";
+                  of a renamed field. Make a new one an Option, and fill it with a backfill";
     }
     cause
 }

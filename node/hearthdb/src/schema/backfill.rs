@@ -1,0 +1,311 @@
+//! Runs a backfill on this node: a standing `UPDATE … WHERE`.
+//!
+//! It has no cursor, lock or record in the store. Every member that declares it opens a watch of the
+//! table, and then makes a pass over it. Each row is therefore either read by the pass, or written
+//! later and seen by the watch. Both only nominate rows. A [`batch`](super::batch) tests the condition again, so
+//! any number of nodes may work at once, and any of them may crash.
+//!
+//! A cursor would miss the rows that an older release or an import writes behind it.
+
+use std::any::TypeId;
+use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use anyhow::ensure;
+use hearthdb_api::tables::TableScanState;
+use hearthdb_monitoring::log_throttle::LogThrottle;
+use hearthdb_raft::{
+    Change, EventId, Key, KeyRange, PinnedRecord, RaftStore, WatchOutcome, Watcher,
+};
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_store::Store;
+use hearthdb_store::queue::layout::is_valid_name;
+use hearthdb_store::schema::{Backfill, FillOutcome, TableDeclaration};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::schema::batch::{BATCH_ROWS, BatchWriter, OUTAGE_DELAY};
+use crate::schema::scan::{
+    self, PAGE_ROWS, Pass, Report, Row, current_rows, describe_undecodable, test_rows,
+};
+
+/// Time for which writes are collected, so that the task does not wake up for each.
+const COLLECT_TIME: Duration = Duration::from_millis(50);
+/// Interval at which failed rows are retried. Their remedy may be in another table.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum time for which a node gives way to another one that works on the same rows.
+const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// The arguments of `App::backfill`.
+pub(super) struct BackfillDeclaration {
+    pub(super) name: &'static str,
+    pub(super) table: TableDeclaration,
+    pub(super) backfill: Arc<dyn Backfill>,
+    /// Of its condition and its closure.
+    pub(super) type_id: TypeId,
+}
+
+impl BackfillDeclaration {
+    pub(super) fn check_name(&self, others: &[&str]) -> anyhow::Result<()> {
+        let name = self.name;
+        ensure!(!others.contains(&name), "there are two backfills named {name:?}. Rename one");
+        ensure!(
+            is_valid_name(name),
+            "the name of the backfill {name:?} must have 1 to 64 ASCII letters, digits, '-', '_' and \
+             '.'. Rename it"
+        );
+        Ok(())
+    }
+}
+
+pub(super) struct BackfillTask {
+    name: &'static str,
+    table_type: String,
+    node: Arc<NodeState>,
+    writer: BatchWriter,
+    report: Report,
+    /// Signals the end of the first pass.
+    first_pass: Option<oneshot::Sender<()>>,
+}
+
+impl BackfillTask {
+    /// `predecessors` are the earlier backfills of the same table.
+    pub(super) fn new(
+        declaration: &BackfillDeclaration,
+        predecessors: Vec<Arc<dyn Backfill>>,
+        node: &Arc<NodeState>,
+        store: Store,
+    ) -> Self {
+        let name = declaration.name;
+        let mut report = Report::new(node, &declaration.table.prefix, Some(name));
+        report.publish();
+        let writer = BatchWriter {
+            node: Arc::clone(node),
+            store,
+            backfill: Arc::clone(&declaration.backfill),
+            predecessors: predecessors.into(),
+        };
+        let table_type = declaration.table.type_name.clone();
+        Self { name, table_type, node: Arc::clone(node), writer, report, first_pass: None }
+    }
+
+    /// Spawns the task, and waits for its first pass.
+    pub(super) async fn start(mut self) {
+        let (sender, first_pass) = oneshot::channel();
+        self.first_pass = Some(sender);
+        tokio::spawn(self.run());
+        if first_pass.await.is_err() {
+            // The node is stopping, and must not serve the application meanwhile.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    async fn run(mut self) {
+        let node = Arc::clone(&self.node);
+        let raft = scan::wait_for_store(&node).await;
+        let log_throttle = LogThrottle::default();
+        while !node.is_stopping() {
+            let Err(error) = self.watch_and_scan(raft).await else { continue };
+            if !node.is_stopping() && log_throttle.should_log(self.name) {
+                tracing::warn!(backfill = self.name, "the backfill starts a new pass: {error:#}");
+            }
+            self.report.status.state = TableScanState::Waiting;
+            self.report.publish();
+            sleep(OUTAGE_DELAY).await;
+        }
+    }
+
+    /// Makes a pass, and follows the table until it needs another.
+    async fn watch_and_scan(&mut self, raft: &RaftStore) -> anyhow::Result<()> {
+        // The pass must see the writes that this node has missed.
+        raft.linearizable_view().await?;
+        let table = self.report.status.table.clone();
+        let mut writes = WrittenRows::watch(raft, &table).await?;
+        let pass_time = self.make_pass(raft, &mut writes).await?;
+
+        let mut retry_at = Instant::now() + RETRY_INTERVAL;
+        // Only a pass finds the failed rows that were not remembered.
+        let next_pass_at = retry_at + pass_time;
+        while !self.node.is_stopping() {
+            if let Ok(written) = timeout_at(retry_at, writes.wait()).await {
+                written?;
+            }
+            self.fill_written(raft, &mut writes).await?;
+            if self.report.forgotten_failures > 0 && next_pass_at <= Instant::now() {
+                break;
+            }
+            if retry_at <= Instant::now() {
+                let failed = Vec::from_iter(self.report.failures.keys().cloned());
+                for keys in failed.chunks(BATCH_ROWS) {
+                    self.fill_matching(raft, current_rows(raft, keys)?).await?;
+                    self.fill_written(raft, &mut writes).await?;
+                }
+                retry_at = Instant::now() + RETRY_INTERVAL;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time that the pass took.
+    async fn make_pass(
+        &mut self,
+        raft: &RaftStore,
+        writes: &mut WrittenRows,
+    ) -> anyhow::Result<Duration> {
+        let started = Instant::now();
+        let changed_before = self.report.status.rows_changed;
+        // These count until the pass has seen their rows again, or else a release could start meanwhile.
+        let old_failures = self.report.forgotten_failures;
+        let mut pass = Pass::begin(raft, &mut self.report.status)?;
+        self.report.publish();
+        let mut unchanged = 0;
+        while let Some(page) = pass.next_page(raft, &mut self.report.status)? {
+            unchanged += self.fill_matching(raft, page).await?;
+            // The watch also sees the writes of the pass. It would otherwise fall out of the history.
+            self.fill_written(raft, writes).await?;
+        }
+        self.report.forgotten_failures -= old_failures;
+        self.report.status.rows_unchanged = unchanged;
+        self.report.status.state = TableScanState::Watching;
+        self.report.publish();
+        let status = &self.report.status;
+        tracing::info!(
+            backfill = self.name,
+            rows = status.rows_done,
+            changed = status.rows_changed - changed_before,
+            unchanged,
+            failed = status.rows_failed,
+            took = ?started.elapsed(),
+            "the backfill has made a pass"
+        );
+        if let Some(first_pass) = self.first_pass.take() {
+            // The setup may have been aborted.
+            let _ = first_pass.send(());
+        }
+        Ok(started.elapsed())
+    }
+
+    async fn fill_written(
+        &mut self,
+        raft: &RaftStore,
+        writes: &mut WrittenRows,
+    ) -> anyhow::Result<()> {
+        let mut suspects = Vec::new();
+        for (key, matches) in self.test(raft, writes.take(raft).await?).await {
+            match matches {
+                Ok(false) => drop(self.report.failures.remove(&key)),
+                _ => suspects.push(key),
+            }
+        }
+        // Another node may have filled them since.
+        self.fill_matching(raft, current_rows(raft, &suspects)?).await.map(drop)
+    }
+
+    async fn test(&self, raft: &RaftStore, rows: Vec<Row>) -> Vec<(Key, Result<bool, String>)> {
+        let backfill = &self.writer.backfill;
+        let test = |key: &str, json: &[u8]| {
+            backfill
+                .matches(key, json)
+                .map_err(|error| describe_undecodable(&error, &self.table_type))
+        };
+        test_rows(raft, rows, test).await
+    }
+
+    /// Fills those of `rows` that match. Returns the number that the closure has left unchanged.
+    async fn fill_matching(&mut self, raft: &RaftStore, rows: Vec<Row>) -> anyhow::Result<u64> {
+        let mut candidates = Vec::new();
+        for (key, matches) in self.test(raft, rows).await {
+            match matches {
+                Ok(true) => candidates.push(String::from_utf8_lossy(&key).into_owned()),
+                Ok(false) => drop(self.report.failures.remove(&key)),
+                Err(reason) => self.fail(key, &reason),
+            }
+        }
+        let mut unchanged = 0;
+        let mut overtaken = 0;
+        for (key, result) in self.writer.fill_all(&candidates).await? {
+            let key = Key::from(key.as_bytes());
+            match result {
+                Ok(FillOutcome::Changed) => self.report.status.rows_changed += 1,
+                Ok(FillOutcome::Unchanged) => unchanged += 1,
+                Ok(FillOutcome::NoMatch) => overtaken += 1,
+                Err(reason) => {
+                    self.fail(key, &reason);
+                    continue;
+                }
+            }
+            self.report.failures.remove(&key);
+        }
+        self.report.publish();
+        // Nodes that work on the same rows would keep making each other's transactions conflict.
+        if 2 * overtaken > candidates.len() {
+            sleep(YIELD_TIME_MAX.mul_f64(rand::random())).await;
+        }
+        Ok(unchanged)
+    }
+
+    fn fail(&mut self, key: Key, reason: &str) {
+        let row = String::from_utf8_lossy(&key).into_owned();
+        if self.report.fail(key, reason) {
+            tracing::error!(backfill = self.name, row, "cannot fill a row: {reason}");
+        }
+    }
+}
+
+/// The rows of a table that have been written since they were last taken.
+struct WrittenRows {
+    watcher: Watcher,
+    rows: BTreeMap<Key, Option<PinnedRecord>>,
+    /// Whether the last call of [`WrittenRows::take`] has left some.
+    is_behind: bool,
+}
+
+impl WrittenRows {
+    async fn watch(raft: &RaftStore, prefix: &str) -> anyhow::Result<Self> {
+        let mut watcher = raft.watch_local(KeyRange::prefix(prefix), None).await?;
+        watcher.outlive_outages();
+        Ok(Self { watcher, rows: BTreeMap::new(), is_behind: false })
+    }
+
+    /// Waits for a write, and then briefly for more. It may be cancelled.
+    async fn wait(&mut self) -> anyhow::Result<()> {
+        if !self.is_behind {
+            self.read_events(None).await?;
+            sleep(COLLECT_TIME).await;
+        }
+        Ok(())
+    }
+
+    /// Returns about two pages at most, so that it keeps up with a pass.
+    async fn take(&mut self, raft: &RaftStore) -> anyhow::Result<Vec<Row>> {
+        let end = EventId::end_of(raft.watched_revision());
+        while self.watcher.position() < end && self.rows.len() < 2 * PAGE_ROWS {
+            self.read_events(Some(end)).await?;
+        }
+        self.is_behind = self.watcher.position() < end;
+        Ok(std::mem::take(&mut self.rows).into_iter().collect())
+    }
+
+    /// Waits for some events, or until the watcher has reached `end`.
+    async fn read_events(&mut self, end: Option<EventId>) -> anyhow::Result<()> {
+        let mut events = VecDeque::new();
+        let watcher = &mut self.watcher;
+        let outcome =
+            poll_fn(|context| match watcher.poll_events(context, PAGE_ROWS, &mut events) {
+                Poll::Pending if end.is_some_and(|end| end <= watcher.position()) => {
+                    Poll::Ready(WatchOutcome::Events)
+                }
+                poll => poll,
+            });
+        let outcome = outcome.await;
+        ensure!(outcome == WatchOutcome::Events, "its watch has ended ({outcome:?})");
+        self.rows.extend(events.into_iter().map(|event| match event.change {
+            Change::Put(record) => (event.key, Some(record)),
+            Change::Deleted | Change::Expired => (event.key, None),
+        }));
+        Ok(())
+    }
+}

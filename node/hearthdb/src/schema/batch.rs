@@ -1,0 +1,118 @@
+//! Fills the rows that a backfill has nominated, in transactions of up to 50.
+
+use std::collections::VecDeque;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::ensure;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_store::schema::{Backfill, FillOutcome};
+use hearthdb_store::{Code, Error, Store, Transaction};
+use tokio::time::sleep;
+
+use crate::schema::scan::{describe, describe_panic};
+
+/// Maximum number of rows in a transaction. With twice as many, the p99 of reads more than doubles.
+pub(super) const BATCH_ROWS: usize = 50;
+/// The number of parts in which a failed batch is repeated.
+const BATCH_PARTS: usize = 10;
+pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(1);
+
+/// The outcome of one row, or the reason why it has failed.
+type RowResult<'a> = (&'a str, Result<FillOutcome, String>);
+
+/// The reason why a batch has not committed, by its remedy.
+enum BatchError {
+    /// Repeat it. That is safe even if it was applied, because its rows then no longer match.
+    Outage,
+    /// One of its rows has failed, or together they exceed a limit. Repeat it in parts.
+    Rows(String),
+    /// The parts would fail too.
+    StoreFull(String),
+}
+
+impl From<Error> for BatchError {
+    fn from(error: Error) -> Self {
+        match error.code() {
+            Code::NoLeader | Code::NoQuorum | Code::OutcomeUnknown => Self::Outage,
+            Code::StorageFull => Self::StoreFull(describe(&error)),
+            _ => Self::Rows(describe(&error)),
+        }
+    }
+}
+
+/// Runs the transactions of a backfill.
+pub(super) struct BatchWriter {
+    pub(super) node: Arc<NodeState>,
+    pub(super) store: Store,
+    pub(super) backfill: Arc<dyn Backfill>,
+    /// The earlier backfills of the table. They are applied to a row first, because the closure may use
+    /// their columns, and their own tasks may not have reached the row yet.
+    pub(super) predecessors: Arc<[Arc<dyn Backfill>]>,
+}
+
+impl BatchWriter {
+    /// Fails only if the node is stopping.
+    pub(super) async fn fill_all<'a>(
+        &self,
+        keys: &'a [String],
+    ) -> anyhow::Result<Vec<RowResult<'a>>> {
+        let mut batches = VecDeque::from_iter(keys.chunks(BATCH_ROWS));
+        let mut results = Vec::new();
+        // One at a time, because the reads of other requests wait until the batches before them are applied.
+        while let Some(batch) = batches.pop_front() {
+            ensure!(!self.node.is_stopping(), "the node is stopping");
+            let result = self.fill(batch).await;
+            let keys = batch.iter().map(String::as_str);
+            match result {
+                Ok(outcomes) => results.extend(keys.zip(outcomes.into_iter().map(Ok))),
+                Err(BatchError::Outage) => {
+                    sleep(OUTAGE_DELAY).await;
+                    batches.push_front(batch);
+                }
+                Err(BatchError::Rows(_)) if batch.len() > 1 => {
+                    batches.extend(batch.chunks(batch.len().div_ceil(BATCH_PARTS)));
+                }
+                Err(BatchError::Rows(reason) | BatchError::StoreFull(reason)) => {
+                    results.extend(keys.map(|key| (key, Err(reason.clone()))));
+                }
+            }
+        }
+        Ok(results)
+    }
+
+    fn fill(&self, batch: &[String]) -> BoxFuture<'static, Result<Vec<FillOutcome>, BatchError>> {
+        let store = self.store.clone();
+        let backfill = Arc::clone(&self.backfill);
+        let predecessors = Arc::clone(&self.predecessors);
+        let keys = Arc::<[String]>::from(batch);
+        Box::pin(async move {
+            let transaction = store.transact(async move |tx| {
+                let mut outcomes = Vec::new();
+                for key in keys.iter() {
+                    for predecessor in predecessors.iter() {
+                        fill_row(&**predecessor, tx, key).await?;
+                    }
+                    outcomes.push(fill_row(&*backfill, tx, key).await?);
+                }
+                Ok(outcomes)
+            });
+            transaction.await
+        })
+    }
+}
+
+/// Any error of the application's code fails its row, whatever its code.
+async fn fill_row(
+    backfill: &dyn Backfill,
+    tx: &Transaction,
+    key: &str,
+) -> Result<FillOutcome, BatchError> {
+    match AssertUnwindSafe(backfill.fill(tx, key)).catch_unwind().await {
+        Ok(result) => result.map_err(|error| BatchError::Rows(describe(&error))),
+        Err(panic) => Err(BatchError::Rows(describe_panic(&*panic))),
+    }
+}

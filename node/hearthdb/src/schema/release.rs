@@ -1,0 +1,162 @@
+//! Records the releases that have passed the row check, and the catalog of their tables.
+//!
+//! Both are ordinary rows, so a backup restores them together with the data that they describe.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Read};
+use std::sync::LazyLock;
+use std::time::Duration;
+
+use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
+use hearthdb_store::{Code, Error, Key, Result, Store, Table, Transaction};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::schema::{Schema, Step};
+
+const CATALOG: Table<TableInfo> = Table::new(CATALOG_PREFIX);
+/// The latest releases that have passed the row check, oldest first.
+const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
+const RELEASES_MAX: usize = 100;
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The beginning of an executable has its build ID, the linker's hash of all of it. Without one, it still
+/// has the sizes of the segments, and the relocations, whose addresses any change of the code shifts.
+const EXECUTABLE_HEAD_BYTES: u64 = 1 << 20;
+
+static EXECUTABLE_HASH: LazyLock<Option<u64>> = LazyLock::new(|| {
+    let warn = |error: &io::Error| {
+        tracing::warn!(%error, "cannot read the executable, so only a new version has its rows checked");
+    };
+    hash_executable().inspect_err(warn).ok()
+});
+
+fn hash_executable() -> io::Result<u64> {
+    // The first also works after the file has been replaced.
+    let file = File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))?;
+    let mut hasher = DefaultHasher::new();
+    file.metadata()?.len().hash(&mut hasher);
+    let mut head = Vec::new();
+    file.take(EXECUTABLE_HEAD_BYTES).read_to_end(&mut head)?;
+    head.hash(&mut hasher);
+    Ok(hasher.finish())
+}
+
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+struct ReleaseRecord {
+    version: String,
+    /// Of the executable and its declarations. Many programs never change their version, and no
+    /// declaration reveals that a nested field has become required.
+    hash: String,
+}
+
+/// The program that this node runs.
+pub(super) struct Release {
+    record: ReleaseRecord,
+    /// By prefix.
+    tables: BTreeMap<String, TableInfo>,
+    store: Store,
+}
+
+impl Release {
+    pub(super) fn new(version: &str, schema: &Schema, store: Store) -> Self {
+        // Only the same executable must get the same result, so the algorithm may change.
+        let mut hasher = DefaultHasher::new();
+        EXECUTABLE_HASH.hash(&mut hasher);
+        let mut tables = BTreeMap::<String, TableInfo>::new();
+        for table in &schema.tables {
+            (&table.prefix, &table.type_name, &table.info.columns).hash(&mut hasher);
+            // A `Table<Value>` says less than a struct.
+            let info = tables.entry(table.prefix.clone()).or_insert_with(|| table.info.clone());
+            if info.columns.len() < table.info.columns.len() {
+                *info = table.info.clone();
+            }
+        }
+        for step in &schema.steps {
+            match step {
+                Step::Index(Ok(index)) => index.definition.name().hash(&mut hasher),
+                Step::Index(Err(_)) => {}
+                Step::Backfill(backfill) => (backfill.name, backfill.type_id).hash(&mut hasher),
+            }
+        }
+        let hash = format!("{:016x}", hasher.finish());
+        Self { record: ReleaseRecord { version: version.to_owned(), hash }, tables, store }
+    }
+
+    /// Returns whether this release has passed the row check. If this node's copy says so, it needs no
+    /// quorum. After an error, the check is only repeated.
+    pub(super) async fn is_recorded(&self) -> bool {
+        for get in [self.store.get(RELEASES).local(), self.store.get(RELEASES)] {
+            if matches!(get.await, Ok(Some(entry)) if entry.value.contains(&self.record)) {
+                return true;
+            }
+        }
+        false
+    }
+
+    pub(super) fn record_tables_in_background(self) {
+        tokio::spawn(async move { self.write_until_done(None).await });
+    }
+
+    /// Does not hold up the node if that fails, as on a full store.
+    pub(super) async fn record_with_tables(self) {
+        let record = Some(self.record.clone());
+        if let Err(error) = self.write(record.clone()).await {
+            tracing::warn!(%error, "cannot record this release yet; a restart would check it again");
+            tokio::spawn(async move { self.write_until_done(record).await });
+        }
+    }
+
+    async fn write_until_done(&self, record: Option<ReleaseRecord>) {
+        while let Err(error) = self.write(record.clone()).await {
+            tracing::debug!(%error, "cannot record this release and its tables yet");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn write(&self, record: Option<ReleaseRecord>) -> Result<()> {
+        let tables = self.tables.clone();
+        let transaction = self.store.transact(async move |tx| {
+            update_catalog(tx, &tables).await?;
+            let Some(record) = record else { return Ok(()) };
+            add_release(tx, record).await
+        });
+        transaction.await
+    }
+}
+
+/// Keeps the tables that are no longer declared, unless their keys now belong to another.
+async fn update_catalog(tx: &Transaction, tables: &BTreeMap<String, TableInfo>) -> Result<()> {
+    for old in tx.list(CATALOG).names().await? {
+        let overlaps = |new: &String| new.starts_with(&old) || old.starts_with(new);
+        if !tables.contains_key(&old) && tables.keys().any(overlaps) {
+            tx.delete(CATALOG.key(old));
+        }
+    }
+    for (prefix, info) in tables {
+        let key = CATALOG.key(prefix);
+        if none_if_undecodable(tx.get(&key).await)?.as_ref() != Some(info) {
+            tx.replace(&key, info);
+        }
+    }
+    Ok(())
+}
+
+async fn add_release(tx: &Transaction, record: ReleaseRecord) -> Result<()> {
+    let mut releases = none_if_undecodable(tx.get(RELEASES).await)?.unwrap_or_default();
+    if !releases.contains(&record) {
+        releases.push(record);
+        releases.drain(..releases.len().saturating_sub(RELEASES_MAX));
+        tx.replace(RELEASES, &releases);
+    }
+    Ok(())
+}
+
+/// Any client may have overwritten one of these rows.
+fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+    result.or_else(|error: Error| match error.code() {
+        Code::UnexpectedValue => Ok(None),
+        _ => Err(error),
+    })
+}

@@ -1,0 +1,229 @@
+//! Tests rows in this node's copy of the store.
+//!
+//! Each page is read from the current state, and not from one revision. A scan therefore keeps no
+//! history alive, and skips the work that another node has done meanwhile.
+
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::error::Error as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+
+use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
+use hearthdb_raft::{Key, KeyRange, PinnedRecord, RaftStore, ReadError};
+use hearthdb_server::request::node_state::NodeState;
+use hearthdb_store::{Code, Error};
+
+/// Maximum number of keys in a page.
+pub(super) const PAGE_ROWS: usize = 1000;
+/// Size of the values at which a read ends.
+const READ_BYTES: usize = 1 << 20;
+/// Maximum numbers of failed rows that are remembered, logged, and listed in the status.
+const REMEMBERED_ROWS_MAX: usize = 1000;
+pub(super) const LOGGED_ROWS_MAX: usize = 100;
+const LISTED_ROWS_MAX: usize = 10;
+/// Maximum length of a reason, and of a key in the status.
+const TEXT_CHARS_MAX: usize = 512;
+
+/// A key, and its record unless it was deleted.
+pub(super) type Row = (Key, Option<PinnedRecord>);
+
+/// Waits until the store of a member is open, however long its cluster takes to form.
+pub(super) async fn wait_for_store(node: &NodeState) -> &RaftStore {
+    loop {
+        if let Ok(store) = node.store().await {
+            return store;
+        }
+    }
+}
+
+/// A pass over the rows that a table had when it began. With later ones, it might never end.
+pub(super) struct Pass {
+    rest: KeyRange,
+    revision: u64,
+    is_done: bool,
+}
+
+impl Pass {
+    pub(super) fn begin(raft: &RaftStore, status: &mut TableScan) -> Result<Self, ReadError> {
+        let (view, _) = raft.local_view()?;
+        let rest = KeyRange::prefix(&status.table);
+        status.state = TableScanState::Scanning;
+        status.rows_done = 0;
+        status.rows_remaining = view.count_client_keys(&rest);
+        Ok(Self { rest, revision: view.revision(), is_done: false })
+    }
+
+    /// Returns the next rows, and counts them in `status`. Returns `None` after the last.
+    pub(super) fn next_page(
+        &mut self,
+        raft: &RaftStore,
+        status: &mut TableScan,
+    ) -> Result<Option<Vec<Row>>, ReadError> {
+        if self.is_done {
+            status.rows_remaining = 0;
+            return Ok(None);
+        }
+        let (view, _) = raft.local_view()?;
+        let rows = view.client_keys(&self.rest);
+        let rows = rows.filter(|(_, record)| record.created_revision() <= self.revision);
+        let pin = |(key, record)| (Key::clone(key), Some(view.pin_record(key, record)));
+        let page = Vec::from_iter(rows.take(PAGE_ROWS).map(pin));
+        match page.last() {
+            Some((last, _)) if page.len() == PAGE_ROWS => self.rest = self.rest.after(last),
+            _ => self.is_done = true,
+        }
+        status.rows_done += page.len() as u64;
+        status.rows_remaining = status.rows_remaining.saturating_sub(page.len() as u64);
+        Ok(Some(page))
+    }
+}
+
+pub(super) fn current_rows(raft: &RaftStore, keys: &[Key]) -> Result<Vec<Row>, ReadError> {
+    // A view makes the next writes copy their paths through the trees.
+    if keys.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (view, _) = raft.local_view()?;
+    Ok(keys.iter().map(|key| (key.clone(), view.pin(key))).collect())
+}
+
+/// Passes the value of each row to `test`, and returns its result or the reason why the row fails. A
+/// deleted row has the default result.
+pub(super) async fn test_rows<R: Default>(
+    raft: &RaftStore,
+    rows: Vec<Row>,
+    test: impl Fn(&str, &[u8]) -> Result<R, String>,
+) -> Vec<(Key, Result<R, String>)> {
+    let mut results = Vec::with_capacity(rows.len());
+    let mut rows = rows.into_iter().peekable();
+    while rows.peek().is_some() {
+        let mut keys = Vec::new();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        while bytes < READ_BYTES
+            && let Some((key, record)) = rows.next()
+        {
+            if let Some(record) = record {
+                bytes += record.value_bytes();
+                records.push(record);
+                keys.push(key);
+            } else {
+                results.push((key, Ok(R::default())));
+            }
+        }
+        for (key, value) in keys.into_iter().zip(read_values(raft, &records).await) {
+            let result = value.and_then(|json| {
+                let key = str::from_utf8(&key).map_err(|_| "the key is not UTF-8. Delete it")?;
+                let test = AssertUnwindSafe(|| test(key, &json));
+                catch_unwind(test).unwrap_or_else(|panic| Err(describe_panic(&*panic)))
+            });
+            results.push((key, result));
+            // The node may be serving requests.
+            tokio::task::consume_budget().await;
+        }
+    }
+    results
+}
+
+/// A value that no member can read fails only its own row.
+async fn read_values(
+    raft: &RaftStore,
+    records: &[PinnedRecord],
+) -> Vec<Result<bytes::Bytes, String>> {
+    if let Ok(values) = raft.read_values(records, true).await {
+        return values.into_iter().map(Ok).collect();
+    }
+    let mut values = Vec::new();
+    for record in records {
+        values.push(raft.read_value(record).await.map_err(|error| error.to_string()));
+    }
+    values
+}
+
+/// Returns the reason why a row has failed, without the wording that is meant for a visitor.
+pub(super) fn describe(error: &Error) -> String {
+    match error.source() {
+        Some(cause) if error.code() == Code::Internal => cause.to_string(),
+        Some(cause) => format!("{} ({cause})", error.full_detail()),
+        None => error.full_detail().to_owned(),
+    }
+}
+
+/// Like [`describe`], for the row itself. The fault is as likely in the type as in the row.
+pub(super) fn describe_undecodable(error: &Error, table_type: &str) -> String {
+    match error.source() {
+        Some(cause) => format!("{cause}, for {table_type}"),
+        None => format!("the key is not one of {table_type}"),
+    }
+}
+
+pub(super) fn describe_panic(panic: &(dyn Any + Send)) -> String {
+    let owned = panic.downcast_ref::<String>().map(String::as_str);
+    let message = owned.or(panic.downcast_ref::<&str>().copied());
+    format!("the application panicked: {}", message.unwrap_or("see the log"))
+}
+
+/// The progress and the failed rows of a backfill or a row check.
+pub(super) struct Report {
+    node: Arc<NodeState>,
+    pub(super) status: TableScan,
+    /// The first failed rows, with their reasons.
+    pub(super) failures: BTreeMap<Key, String>,
+    /// The number of other failures, which only a complete pass can lower.
+    pub(super) forgotten_failures: u64,
+}
+
+impl Report {
+    pub(super) fn new(node: &Arc<NodeState>, table: &str, backfill: Option<&str>) -> Self {
+        let status = TableScan {
+            table: table.to_owned(),
+            backfill: backfill.map(str::to_owned),
+            index: None,
+            node: node.name.clone(),
+            state: TableScanState::Waiting,
+            rows_done: 0,
+            rows_remaining: 0,
+            rows_changed: 0,
+            rows_unchanged: 0,
+            rows_failed: 0,
+            failures: Vec::new(),
+        };
+        Self { node: Arc::clone(node), status, failures: BTreeMap::new(), forgotten_failures: 0 }
+    }
+
+    /// Records a failed row. Returns whether that is news, and one of the first hundred.
+    pub(super) fn fail(&mut self, key: Key, reason: &str) -> bool {
+        if self.failures.len() >= REMEMBERED_ROWS_MAX && !self.failures.contains_key(&key) {
+            self.forgotten_failures += 1;
+            return false;
+        }
+        let is_new = self.failures.insert(key, truncate(reason)).is_none();
+        is_new && self.failures.len() <= LOGGED_ROWS_MAX
+    }
+
+    /// Makes the report visible in the status and the metrics.
+    pub(super) fn publish(&mut self) {
+        let failure = |(key, reason): (&Key, &String)| RowFailure {
+            key: truncate(&String::from_utf8_lossy(key)),
+            error: reason.clone(),
+        };
+        self.status.failures = self.failures.iter().take(LISTED_ROWS_MAX).map(failure).collect();
+        self.status.rows_failed = self.failures.len() as u64 + self.forgotten_failures;
+        self.node.table_scans.publish(&self.status);
+    }
+
+    /// Publishes the result of a row check, or removes the check if it has passed.
+    pub(super) fn end_check(&mut self) {
+        self.status.state = TableScanState::Failed;
+        if self.failures.is_empty() {
+            self.node.table_scans.remove(&self.status);
+        } else {
+            self.publish();
+        }
+    }
+}
+
+fn truncate(text: &str) -> String {
+    text.chars().take(TEXT_CHARS_MAX).collect()
+}

@@ -1,0 +1,132 @@
+//! The status and the metrics of this node's backfills and row checks.
+//!
+//! They keep no state in the store, so the status of a cluster comes from its members.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use hearthdb_api::tables::{TableScan, TableScanState};
+use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
+use hearthdb_raft::RaftStore;
+use parking_lot::Mutex;
+use prometheus::{IntCounterVec, IntGaugeVec, Registry};
+
+/// The topic of the query that returns a member's [`TableScans::list`] in JSON.
+pub const TOPIC: &str = "table_scans";
+const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The latest report of each backfill and row check.
+pub struct TableScans {
+    /// By their subjects.
+    scans: Mutex<BTreeMap<String, TableScan>>,
+    failure: Mutex<Option<String>>,
+    remaining: IntGaugeVec,
+    changed: IntCounterVec,
+    failed: IntGaugeVec,
+    check_failed: IntGaugeVec,
+}
+
+impl TableScans {
+    pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
+        Ok(Self {
+            scans: Mutex::default(),
+            failure: Mutex::default(),
+            remaining: gauge_vec(
+                registry,
+                "hearth_backfill_remaining_rows",
+                "Number of rows that the backfill's current pass has yet to read.",
+                "backfill",
+            )?,
+            changed: counter_vec(
+                registry,
+                "hearth_backfill_changed_rows_total",
+                "Number of rows that the backfill has changed on this node.",
+                &["backfill"],
+            )?,
+            failed: gauge_vec(
+                registry,
+                "hearth_backfill_failed_rows",
+                "Number of rows that the backfill cannot read or fill.",
+                "backfill",
+            )?,
+            check_failed: gauge_vec(
+                registry,
+                "hearth_row_check_failed_rows",
+                "Number of rows that keep this node's release from starting, because it cannot read \
+                 them or they violate one of its new indexes.",
+                "table",
+            )?,
+        })
+    }
+
+    /// Replaces the previous report of the same backfill or row check.
+    pub fn publish(&self, scan: &TableScan) {
+        self.scans.lock().insert(scan.subject(), scan.clone());
+        let Some(name) = &scan.backfill else { return self.count_failed_rows(&scan.table) };
+        self.remaining.with_label_values(&[name]).set(scan.rows_remaining.cast_signed());
+        self.failed.with_label_values(&[name]).set(scan.rows_failed.cast_signed());
+        let changed = self.changed.with_label_values(&[name]);
+        changed.inc_by(scan.rows_changed.saturating_sub(changed.get()));
+    }
+
+    /// Removes a row check that has passed.
+    pub fn remove(&self, scan: &TableScan) {
+        if self.scans.lock().remove(&scan.subject()).is_some() {
+            self.count_failed_rows(&scan.table);
+        }
+    }
+
+    fn count_failed_rows(&self, table: &str) {
+        let scans = self.scans.lock();
+        let checks = scans.values().filter(|scan| scan.backfill.is_none() && scan.table == table);
+        let rows: u64 = checks.map(|scan| scan.rows_failed).sum();
+        self.check_failed.with_label_values(&[table]).set(rows.cast_signed());
+    }
+
+    /// Returns the description of the rows that keep a new release from becoming ready, if any do.
+    pub fn failure(&self) -> Option<String> {
+        self.failure.lock().clone()
+    }
+
+    /// Sets [`TableScans::failure`].
+    pub fn set_failure(&self, failure: Option<String>) {
+        *self.failure.lock() = failure;
+    }
+
+    /// Returns the scans of this node.
+    pub fn list(&self) -> Vec<TableScan> {
+        let is_held_up = self.failure.lock().is_some();
+        let mut scans = Vec::from_iter(self.scans.lock().values().cloned());
+        for scan in scans.iter_mut().filter(|scan| is_held_up && scan.rows_failed > 0) {
+            if scan.state == TableScanState::Watching {
+                scan.state = TableScanState::Failed;
+            }
+        }
+        scans
+    }
+
+    /// Describes the scan that the node's start waits for. The probes are public, so this names no row.
+    pub(crate) fn unready_reason(&self) -> Option<String> {
+        if self.failure.lock().is_some() {
+            let reason = "this release cannot read or fill some rows. See `hearth status`, or this \
+                          node's log";
+            return Some(reason.to_owned());
+        }
+        let scans = self.scans.lock();
+        let scan = scans.values().find(|scan| scan.state == TableScanState::Scanning)?;
+        let rows = scan.rows_done + scan.rows_remaining;
+        Some(format!("running {}: {} of {rows} rows", scan.subject(), scan.rows_done))
+    }
+}
+
+/// Returns the scans of all members. One that is unreachable, or runs release 0.5.0, reports none.
+pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
+    let query = |(id, _)| store.query_member(id, TOPIC, Bytes::new(), QUERY_TIMEOUT);
+    let responses = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
+    let parse = |json: Bytes| serde_json::from_slice::<Vec<TableScan>>(&json).ok();
+    let mut scans = Vec::from_iter(responses.into_iter().flatten().filter_map(parse).flatten());
+    scans.sort_by_cached_key(|scan| (scan.subject(), scan.node.clone()));
+    scans
+}
