@@ -341,6 +341,22 @@ groups:
           summary: 'The application does not run on {{ $labels.node }}: {{ $labels.state }}.'
           runbook: docs/runbooks/alerts.md#hearthapplicationdown
 
+      - alert: HearthBackfillFailing
+        expr: max by (job, backfill) (hearth_backfill_failed_rows) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The backfill {{ $labels.backfill }} cannot fill some rows.
+          runbook: docs/runbooks/alerts.md#hearthbackfillfailing
+
+      - alert: HearthRowCheckFailed
+        expr: max by (job, table) (hearth_row_check_failed_rows) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: A new release fails on some rows of {{ $labels.table }}, and is not ready.
+          runbook: docs/runbooks/alerts.md#hearthrowcheckfailed
+
       - alert: HearthIndexBuildFailed
         expr: max by (job) (hearth_indexes{state="failed"}) > 0
         for: 1m

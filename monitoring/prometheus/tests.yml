@@ -518,6 +518,9 @@ tests:
       - {series: 'hearth_job_set_aside{node="n1", lock="shop/clean"}', values: 0x20 1x20}
       - {series: 'hearth_application_state{node="n1", state="running"}', values: 1x20 0x20}
       - {series: 'hearth_application_state{node="n1", state="blocked"}', values: 0x20 1x20}
+      - {series: 'hearth_backfill_failed_rows{node="n1", backfill="handles"}', values: 0x20 2x20}
+      - {series: 'hearth_backfill_failed_rows{node="n1", backfill="brief"}', values: 0x37 1x3}
+      - {series: 'hearth_row_check_failed_rows{node="n1", table="users/"}', values: 0x20 1x20}
       - {series: 'hearth_indexes{node="n1", state="ready"}', values: 1x40}
       - {series: 'hearth_indexes{node="n1", state="failed"}', values: 0x20 1x20}
     alert_rule_test:
@@ -569,6 +572,22 @@ tests:
             exp_annotations:
               summary: 'The application does not run on n1: blocked.'
               runbook: docs/runbooks/alerts.md#hearthapplicationdown
+      - {alertname: HearthBackfillFailing, eval_time: 20m}
+      - alertname: HearthBackfillFailing
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, backfill: handles}
+            exp_annotations:
+              summary: The backfill handles cannot fill some rows.
+              runbook: docs/runbooks/alerts.md#hearthbackfillfailing
+      - {alertname: HearthRowCheckFailed, eval_time: 20m}
+      - alertname: HearthRowCheckFailed
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, table: users/}
+            exp_annotations:
+              summary: A new release fails on some rows of users/, and is not ready.
+              runbook: docs/runbooks/alerts.md#hearthrowcheckfailed
       - {alertname: HearthIndexBuildFailed, eval_time: 20m}
       - alertname: HearthIndexBuildFailed
         eval_time: 40m
