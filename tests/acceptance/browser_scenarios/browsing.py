@@ -143,7 +143,8 @@ def narrow_window(node, page):
 
     views = {
         "Members": "Latency", "Ages": "lines", "Locks": "www", "Logs": "recent lines",
-        "Indexes": "No indexes", "Queues": "No queues", "Runbook": "quorum",
+        "Indexes": "No indexes", "Backfills": "No backfills",
+        "Queues": "No queues", "Runbook": "quorum",
     }
     for view, text in views.items():
         page.click(view)

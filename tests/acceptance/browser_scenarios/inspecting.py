@@ -3,7 +3,7 @@
 import base64
 import json
 
-from etcd_scenarios.sandbox import ensure, ensure_equal
+from etcd_scenarios.sandbox import beside_hearthd, ensure, ensure_equal
 
 from .browsing import PAGE_ROWS, shows_rows
 from .client import Console
@@ -22,6 +22,26 @@ def check(sandbox, browser):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
         sandbox.passed(step.__doc__)
+    failed_backfill(sandbox, page)
+    sandbox.passed(failed_backfill.__doc__)
+
+
+def failed_backfill(sandbox, page):
+    """the first page leads to the row that keeps a release from becoming ready"""
+    node = Console(sandbox, "backfill")
+    key = f"users/{7:020}"
+    node.put(key, json.dumps({"email": "ann@example.com", "team": 1, "visits": 0}))
+    node.server.stop()
+    node.server.start(f"--app-listen={sandbox.address()}", hearthd=beside_hearthd("examples/blog_new"))
+    node.server.await_log("this release is not ready")
+    page.load(node.url)
+    page.click("Show them")
+    page.shows("profiles\tn1\tfailed\t1\tusers/", ".backfills")
+    for shown in key, "its team does not exist":
+        page.shows(shown, ".failures")
+    node.put(f"teams/{1:020}", '"NO"')
+    page.shows("watching\t0", ".backfills")
+    ensure(not page.errors, f"failed_backfill: {page.errors}")
 
 
 def keys(node, prefix):

@@ -55,7 +55,7 @@ pub fn hearth() -> Result<PathBuf> {
 /// # Errors
 /// Fails if either file does not exist.
 pub fn hosted() -> Result<PathBuf> {
-    locate(&hearthd()?.with_file_name("examples/hosted")).context("build with --examples")
+    example("hosted")
 }
 
 /// Returns the path of the example `ledger`. See [`crate::ledger`].
@@ -63,7 +63,15 @@ pub fn hosted() -> Result<PathBuf> {
 /// # Errors
 /// Fails if it or [`hearthd`] does not exist.
 pub fn ledger() -> Result<PathBuf> {
-    locate(&hearthd()?.with_file_name("examples/ledger")).context("build with --examples")
+    example("ledger")
+}
+
+/// Returns the path of another of [`hearthd`]'s examples.
+///
+/// # Errors
+/// Fails if either file does not exist.
+pub fn example(name: &str) -> Result<PathBuf> {
+    locate(&hearthd()?.with_file_name("examples").join(name)).context("build with --examples")
 }
 
 fn locate(program: &Path) -> Result<PathBuf> {

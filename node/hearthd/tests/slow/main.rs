@@ -8,6 +8,7 @@
 )]
 
 mod audit;
+mod backfill;
 mod bad_releases;
 mod bit_rot;
 mod budgets;
