@@ -44,7 +44,7 @@ def waiting_jobs(hearth):
 
 def disk_bytes(bed):
     blocks = 0
-    for data_directory in bed.directory.glob("on-hearth-*"):
+    for data_directory in bed.directory.glob("data-*"):
         for directory, _, files in os.walk(data_directory):
             for file in files:
                 # The nodes delete files meanwhile.

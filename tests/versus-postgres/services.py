@@ -80,7 +80,7 @@ def start_nodes(bed, program, flags_by_node):
     members = ",".join(f"n{node}={peer}" for node, peer in enumerate(peers))
     pids = []
     for node, flags in enumerate(flags_by_node):
-        command = [bed.programs / program, f"--name=n{node}", f"--data-dir={program}-{node}"]
+        command = [bed.programs / program, f"--name=n{node}", f"--data-dir=data-{api[node]}"]
         command += [f"--http-listen={api[node]}", f"--peer-listen={peers[node]}"]
         pids.append(bed.start([*command, f"--initial-cluster={members}", *flags], node))
     wait_for_route(api, "/readyz")

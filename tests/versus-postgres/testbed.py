@@ -55,6 +55,7 @@ class Testbed(contextlib.ExitStack):
             for name, value in os.environ.items()
             if not name.startswith(("HEARTH", "PG"))
         }
+        self.servers = {}
         # These are below the ephemeral ports, so no outgoing connection takes one.
         self.ports = iter(range(20_100, 30_000))
 
@@ -96,7 +97,15 @@ class Testbed(contextlib.ExitStack):
         )
         self.callback(process.wait)
         self.callback(process.send_signal, stop)
+        self.servers[process.pid] = (process, instance)
         return process.pid
+
+    def stop(self, pid):
+        """Shuts a server down. Returns a function that starts it with the current environment."""
+        process, instance = self.servers.pop(pid)
+        process.terminate()
+        process.wait()
+        return lambda: self.start(process.args, instance)
 
 
 def wait_until(event, check, timeout_seconds=60):
