@@ -65,6 +65,8 @@ fn main() -> ExitCode {
         .route("/shows/{show}/seats/{seat}", put(hold))
         .route("/shows/{show}/purchases", post(purchase));
     App::new("tickets", env!("CARGO_PKG_VERSION"))
+        .table(SHOWS)
+        .table(SENT)
         .index(BY_EMAIL)
         .index(BY_TOKEN)
         .index(BY_SEAT)

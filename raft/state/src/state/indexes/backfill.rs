@@ -26,7 +26,7 @@ pub struct RowBatch {
     /// The record of each key.
     pub records: Vec<PinnedRecord>,
     /// The number of rows that the build has yet to index, including these.
-    rows_left: u64,
+    rows_remaining: u64,
     /// The step, without its rows.
     backfill: Backfill,
 }
@@ -35,7 +35,7 @@ impl RowBatch {
     /// Derives the terms from the `values` of [`RowBatch::records`]. Also returns the memory in
     /// bytes that the rest of the build needs if these rows are typical.
     pub fn into_backfill(self, values: &[Bytes]) -> (Backfill, u64) {
-        let Self { index, keys, records, rows_left, mut backfill } = self;
+        let Self { index, keys, records, rows_remaining, mut backfill } = self;
         let mut growth_bytes = 0;
         for ((key, old), value) in keys.into_iter().zip(&records).zip(values) {
             let Some(term) = index.definition.term(value).transpose() else { continue };
@@ -44,7 +44,7 @@ impl RowBatch {
             }
             backfill.rows.push((key, term.map_err(|error| error.to_string())));
         }
-        (backfill, growth_bytes * rows_left / records.len().max(1) as u64)
+        (backfill, growth_bytes * rows_remaining / records.len().max(1) as u64)
     }
 }
 
@@ -55,7 +55,7 @@ impl State {
         let Phase::Building { cursor, .. } = &index.phase else { return None };
         let range = KeyRange { start: cursor.clone(), ..index.table() };
         let mut rest = self.keys.range(&range);
-        let rows_left = rest.len() as u64;
+        let rows_remaining = rest.len() as u64;
         let (mut keys, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (key, record) in rest.by_ref().take(step_rows_max()).filter(|(key, _)| is_row(key)) {
             keys.push(key.clone());
@@ -67,7 +67,7 @@ impl State {
         }
         let (start, end) = (range.start, rest.next().map(|(key, _)| key.clone()));
         let backfill = Backfill { revision: self.revision, start, end, rows: Vec::new() };
-        Some(RowBatch { index, keys, records, rows_left, backfill })
+        Some(RowBatch { index, keys, records, rows_remaining, backfill })
     }
 
     /// Sets the terms of the rows that are unchanged, and returns the next phase of `index`.
