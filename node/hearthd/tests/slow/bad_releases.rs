@@ -21,7 +21,10 @@ struct Deployment {
 
 impl Deployment {
     async fn start() -> Self {
-        let mut cluster = Cluster::prepare(Options::default()).unwrap();
+        // Like an application, these nodes have no producer thread. On a busy machine, its low priority
+        // keeps the sockets of a crashed process open for so long that it seems to have fallen silent.
+        let options = Options::default().flags(["--compute-cpu-pool=0"]);
+        let mut cluster = Cluster::prepare(options).unwrap();
         let visitors = [0, 1, 2].map(|node| {
             let address = address::free_address().unwrap();
             cluster.set_program(node, Some(&binary::hosted().unwrap()));
