@@ -22,19 +22,20 @@ def check(sandbox, browser):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
         sandbox.passed(step.__doc__)
-    failed_backfill(sandbox, page)
+    failed_backfill(sandbox, browser)
     sandbox.passed(failed_backfill.__doc__)
 
 
-def failed_backfill(sandbox, page):
+def failed_backfill(sandbox, browser):
     """the first page leads to the row that keeps a release from becoming ready"""
     node = Console(sandbox, "backfill")
     key = f"users/{7:020}"
     node.put(key, json.dumps({"email": "ann@example.com", "team": 1, "visits": 0}))
     node.server.stop()
-    node.server.start(f"--app-listen={sandbox.address()}", hearthd=beside_hearthd("examples/blog_new"))
+    release = beside_hearthd("examples") / "blog_new"
+    node.server.start(f"--app-listen={sandbox.address()}", hearthd=release)
     node.server.await_log("this release is not ready")
-    page.load(node.url)
+    page = browser.open(node.url)
     page.click("Show them")
     page.shows("profiles\tn1\tfailed\t1\tusers/", ".backfills")
     for shown in key, "its team does not exist":
