@@ -137,7 +137,8 @@ impl Singleton {
         let (metadata, opened_at) = (caller.node.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
         let opened = write(caller, open).await.inspect_err(|error| {
-            if caller.node.jobs.log_throttle.should_log(&self.lock) {
+            // Its own subject, or it would suppress the reason why the job is withheld.
+            if caller.node.jobs.log_throttle.should_log(format!("session of {}", self.lock)) {
                 tracing::warn!(job = self.lock, "cannot open a session for the job: {error:#}");
             }
         });
