@@ -127,12 +127,16 @@ def check_indexes(api):
     wait_until("the index", lambda: api.index_list().items[0].state == "ready")
     page = api.index_query(name, body=api.models.IndexQuery(), prefix="sa@b\0")
     ensure_equal("the positions", ["sa@b\0users/ann"], [item.key for item in page.items])
+    ensure_equal("the tables", ["users"], [table.name for table in api.table_list().items])
+    [item] = api.table_rows("users/", index="email", equal=["a@b"]).items
+    ensure_equal("the row", (["ann"], {"email": "a@b"}), (item.primary_key, item.row))
     api.index_drop(name)
 
 
 def check_ages_and_compute(api):
     append = api.models.AppendRequest(name="a/b", age=36)
     api.age_append(body=append, idempotency_key="age-1")
+    ensure_equal("the lists", [["a/b", [36]]], api.age_snapshot(prefix="a/").items)
     api.age_append(body=append, idempotency_key="age-1", idempotency_key_age=1)
     ensure_equal("the ages", [["a/b", 36]], api.age_list("a/b"))
     ensure_equal("the names", ["a/b"], [item.name for item in api.age_names(prefix="a").items])

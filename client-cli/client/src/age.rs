@@ -3,7 +3,7 @@
 //! A name is 1..=256 bytes of UTF-8. An age is in years, 0..=150.
 
 use hearthdb_api::age::AppendRequest;
-pub use hearthdb_api::age::{AppendResponse, NameItem, NamePage};
+pub use hearthdb_api::age::{AgeSnapshot, AppendResponse, NameItem, NamePage};
 use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hyper::Method;
 
@@ -43,6 +43,11 @@ impl Client {
     pub async fn list_names(&self, prefix: &str, after: Option<&str>) -> Result<NamePage, Error> {
         let query = Query::new("/age").with("prefix", prefix).with("limit", PAGE_KEYS_MAX);
         self.read(query.with_optional("after", after).finish()).await
+    }
+
+    /// Returns all lists at one revision, in one response. Needs nodes of 0.6.0 or later.
+    pub async fn age_snapshot(&self, consistency: Consistency) -> Result<AgeSnapshot, Error> {
+        self.read(consistency.add_to_query(Query::new("/ages")).finish()).await
     }
 
     /// Deletes all ages of `name`. Succeeds even if there are none. An idempotency key makes the

@@ -80,6 +80,7 @@ mod retry;
 pub mod sessions;
 pub mod store;
 mod stream_opener;
+pub mod tables;
 pub mod tls;
 pub mod tokens;
 pub mod txn;

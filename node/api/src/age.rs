@@ -41,3 +41,12 @@ pub struct NameItem {
     /// Number of ages in its list.
     pub count: usize,
 }
+
+/// All age lists at one revision.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct AgeSnapshot {
+    /// The store revision that all lists reflect.
+    pub revision: u64,
+    /// Each name with its ages in insertion order, in the byte order of the names.
+    pub items: Vec<(String, Vec<u8>)>,
+}

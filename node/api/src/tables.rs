@@ -1,22 +1,164 @@
-//! The tables that an application declares, and the scans of their rows.
+//! `/v1/tables`: the tables that an application declares, their rows, and the scans of those.
 
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
+use crate::encoding::Base64;
+use crate::indexes::IndexState;
 use crate::open_enum::open_enum;
 
 /// The catalog has one key for each declared table: this prefix, followed by that of the table. Its
 /// value is the JSON of a [`TableInfo`].
 pub const CATALOG_PREFIX: &str = "hearth/tables/";
+/// Maximum number of parts of a row's name.
+pub const KEY_PARTS_MAX: usize = 4;
 
-/// A table, as the release that started last has declared it. It is only a hint for tools: nothing
-/// keeps other programs from writing other rows.
+/// A table, as the release that started last, or an import, has declared it. It is only a hint for
+/// tools: nothing keeps other programs from writing other rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableInfo {
     /// The types of the 1 to 4 parts of a row's name.
     pub key: Vec<KeyType>,
+    /// The column names of those parts. Only an import knows them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_columns: Vec<String>,
     /// The top-level fields that the type of the rows reads, possibly with their aliases. Empty unless
     /// that type is a struct without flattened fields.
     pub columns: Vec<String>,
+}
+
+/// The tables that the principal may read.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TableList {
+    /// The store revision that the list reflects.
+    pub revision: u64,
+    /// Whether the principal may read only some keys, so that there may be more tables.
+    pub is_restricted: bool,
+    /// The tables, in the order of their prefixes.
+    pub items: Vec<TableSummary>,
+}
+
+/// A prefix that is in the catalog, or has an index.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TableSummary {
+    /// The name in SQL and the CLI, such as `post_tags`. Two tables can have the same one.
+    pub name: String,
+    /// The beginning of its keys, such as `post-tags/`.
+    pub prefix: String,
+    /// Whether it is in the catalog. Otherwise, its key is only assumed to be one string.
+    pub is_declared: bool,
+    /// The 1 to 4 parts of the primary key.
+    pub key: Vec<KeyColumn>,
+    /// Whether an import has named those parts.
+    pub has_key_names: bool,
+    /// The declared fields. A row may lack some, and have others.
+    pub columns: Vec<String>,
+    /// Number of rows.
+    pub rows: u64,
+    /// The indexes, in the order of their names.
+    pub indexes: Vec<TableIndex>,
+}
+
+/// A part of a primary key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct KeyColumn {
+    /// The name that an import has given it. Otherwise `id`, or `id1` to `id4`.
+    pub name: String,
+    /// The type.
+    pub r#type: KeyType,
+}
+
+/// An index of a table.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct TableIndex {
+    /// The name, such as `users/:unique:email`.
+    pub name: String,
+    /// The fields with their casts, such as `joined::time`.
+    pub fields: Vec<String>,
+    /// The state. Only a ready index serves queries.
+    pub state: IndexState,
+}
+
+/// A page of a table.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RowPage {
+    /// The store revision that the whole page reflects.
+    pub revision: u64,
+    /// The rows, in the requested order.
+    pub items: Vec<RowItem>,
+    /// The value of `after` for the next page, to be passed unchanged. Null on the last page.
+    pub next: Option<String>,
+    /// Number of selected rows, regardless of `after` and `limit`. Present only with `count=true`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
+}
+
+/// A row in a page.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RowItem {
+    /// The stored key, for `/v1/kv` and `/v1/history`.
+    pub key: String,
+    /// The parts of the primary key, such as `[148]`. Absent if the key does not have their types.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<serde_json::Value>>))]
+    pub primary_key: Option<Vec<Box<RawValue>>>,
+    /// The revision of the row's last write.
+    pub revision: u64,
+    /// The stored JSON, unchanged. Absent if the value is not JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<serde_json::Value>))]
+    pub row: Option<Box<RawValue>>,
+    /// The value in Base64. Present only if it is not JSON.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
+    pub value: Option<Base64<Vec<u8>>>,
+}
+
+impl TableSummary {
+    /// Describes an empty table without indexes. Any client can write the catalog, so without a valid
+    /// `catalog_entry`, the key is one string.
+    pub fn new(prefix: &str, catalog_entry: Option<&[u8]>) -> Self {
+        let info = catalog_entry
+            .and_then(|json| serde_json::from_slice::<TableInfo>(json).ok())
+            .filter(|info| (1..=KEY_PARTS_MAX).contains(&info.key.len()))
+            .filter(|info| !info.key.contains(&KeyType::Unknown));
+        let is_declared = info.is_some();
+        let TableInfo { key, key_columns, columns } = info.unwrap_or_else(|| TableInfo {
+            key: vec![KeyType::String],
+            key_columns: Vec::new(),
+            columns: Vec::new(),
+        });
+        let has_key_names = key_columns.len() == key.len();
+        let names = match key.len() {
+            _ if has_key_names => key_columns,
+            1 => vec!["id".to_owned()],
+            parts => (1..=parts).map(|part| format!("id{part}")).collect(),
+        };
+        let words = prefix.trim_matches(|it: char| !it.is_alphanumeric());
+        Self {
+            name: match words {
+                "" => prefix.to_owned(),
+                _ => words.replace(|it: char| !it.is_alphanumeric(), "_"),
+            },
+            prefix: prefix.to_owned(),
+            is_declared,
+            has_key_names,
+            key: names
+                .into_iter()
+                .zip(key)
+                .map(|(name, r#type)| KeyColumn { name, r#type })
+                .collect(),
+            columns,
+            rows: 0,
+            indexes: Vec::new(),
+        }
+    }
 }
 
 open_enum! {

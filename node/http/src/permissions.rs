@@ -35,6 +35,8 @@ pub enum KeySource {
     Lock,
     /// The rest of the path is the name of an index, which reveals its whole table.
     Index,
+    /// The rest of the path is the prefix of a table.
+    Table,
     /// The `prefix` parameter selects all keys or names that start with it.
     Prefix,
     /// The query selects a prefix, a key or a range of keys.
@@ -71,6 +73,7 @@ impl Permission {
             KeySource::Name => ("name", KeyRange::single(&*path::name(uri)?)),
             KeySource::Lock => ("name", KeyRange::single(&*path::lock(uri)?)),
             KeySource::Index => ("index", KeyRange::prefix(path::index(uri)?.prefix())),
+            KeySource::Table => ("table", KeyRange::prefix(&*path::table(uri)?)),
             KeySource::Prefix => {
                 ("prefix", KeyRange::prefix(&*first_value(uri, "prefix")?.unwrap_or_default()))
             }

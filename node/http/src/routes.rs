@@ -10,11 +10,11 @@ use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeSt
 use crate::api::logs::rpc;
 use crate::api::{
     backup, batch, cluster, compact, diagnose, docs, health, history, indexes, kv, list, locks,
-    logs, metrics, sessions, tokens, txn, watch,
+    logs, metrics, sessions, tables, tokens, txn, watch,
 };
 use crate::endpoint::{Endpoint, erase};
 use crate::extract::Input;
-use crate::permissions::KeySource::{Index, Key, Lock, Prefix, Range};
+use crate::permissions::KeySource::{Index, Key, Lock, Prefix, Range, Table};
 use crate::permissions::Permission::{Keys, Only, Operator};
 
 macro_rules! endpoints {
@@ -46,6 +46,8 @@ pub fn all() -> Vec<Endpoint> {
         GET "/v1/history/{*key}" => history::of_key, Keys(Read, Key);
         GET "/v1/watch" => watch::watch, Keys(Read, Range);
         POST "/v1/compact" => compact::compact, Operator(Administer), JsonBody, WriteHeaders;
+        GET "/v1/tables" => tables::list, Only(Read);
+        GET "/v1/tables/{*table}" => tables::rows::list, Keys(Read, Table);
         GET "/v1/indexes" => indexes::list, Only(Read);
         POST "/v1/indexes/{*index}" => indexes::query::query, Keys(Read, Index), JsonBody;
         PUT "/v1/indexes/{*index}" => indexes::create, Operator(Administer);

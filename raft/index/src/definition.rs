@@ -60,7 +60,12 @@ impl IndexDefinition {
 
     /// Returns the fields, in sort order.
     pub fn fields(&self) -> impl Iterator<Item = Field<'_>> {
-        self.name[self.fields_start..].split(',').map(Field::new)
+        self.fields_text().split(',').map(Field::new)
+    }
+
+    /// Returns the end of the name, such as `address.city,joined::time`.
+    pub fn fields_text(&self) -> &str {
+        &self.name[self.fields_start..]
     }
 
     /// Returns whether a field has a cast. Releases before 0.6.0 cannot parse such a name.

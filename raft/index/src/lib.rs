@@ -18,4 +18,4 @@ mod tests;
 pub use cast::Cast;
 pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX};
 pub use field::Field;
-pub use term::{TERM_BYTES_MAX, TermError, append_text_prefix, has_null};
+pub use term::{PartType, TERM_BYTES_MAX, TermError, append_text_prefix, has_null};

@@ -11,6 +11,7 @@
 //!
 //! This module and `cast` import each other only because a [`TermError`] names its cast.
 
+use std::ops::Range;
 use std::{fmt, iter};
 
 use crate::cast::Cast;
@@ -20,6 +21,28 @@ use crate::json::string;
 pub const TERM_BYTES_MAX: usize = 512;
 /// The number of digits of `u128::MAX`.
 const DIGITS_MAX: u8 = 39;
+
+/// The types of the parts other than null.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PartType {
+    /// `true` or `false`.
+    Boolean,
+    /// An integer.
+    Integer,
+    /// A string.
+    Text,
+}
+
+impl PartType {
+    /// Returns the range in which the first character of exactly these parts is. Null sorts before it.
+    pub fn first_characters(self) -> Range<char> {
+        match self {
+            Self::Boolean => '#'..'%',
+            Self::Integer => '-'..'s',
+            Self::Text => 's'..'t',
+        }
+    }
+}
 
 /// The reason why a row cannot be indexed. Its text is frozen, because a failed build stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -60,13 +60,13 @@ REQUESTS = {
     "DELETE /v1/sessions/{id}": (f"/v1/sessions/{UNKNOWN}", None),
     "POST /v1/cluster/upgrade": ("/v1/cluster/upgrade?dry_run=true", None),
     **{route: (f"{route.split()[1]}?prefix=app/k", None)
-       for route in ("GET /age", "GET /v1/kv", "DELETE /v1/kv", "GET /v1/history", "GET /v1/watch",
-                     "GET /v1/locks")},
+       for route in ("GET /age", "GET /ages", "GET /v1/kv", "DELETE /v1/kv", "GET /v1/history",
+                     "GET /v1/watch", "GET /v1/locks")},
     **{f"{method} /v1/{kind}/{{name}}": (f"/v1/{kind}/app/k?session={UNKNOWN}", None)
        for method in ("PUT", "DELETE") for kind in ("locks", "elections")},
 }
 PARAMETERS = {"key": "app/k", "name": "app/k", "id": LEASE, "member": "nobody", "token": "nobody",
-              "file": "main.js", "index": "invalid"}
+              "file": "main.js", "index": "invalid", "table": "app/k"}
 
 
 class Route(typing.NamedTuple):

@@ -37,6 +37,8 @@ use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
+use crate::endpoints::age_snapshot;
+
 /// Returns the routes, with the permissions that they require and the inputs that they accept.
 pub fn endpoints() -> Vec<Endpoint> {
     let endpoint = |method, path, handler, permission, inputs| Endpoint {
@@ -48,6 +50,7 @@ pub fn endpoints() -> Vec<Endpoint> {
     };
     let (list_path, read, write) = ("/age/{*name}", Action::Read, Action::Write);
     vec![
+        endpoint(Method::GET, "/ages", erase(age_snapshot::get), Keys(read, Prefix), &[]),
         endpoint(Method::GET, "/age", erase(names), Keys(read, Prefix), &[]),
         endpoint(Method::PUT, "/age", erase(append), Only(write), &[JsonBody, WriteHeaders]),
         endpoint(Method::GET, list_path, erase(list), Keys(read, Name), &[EntityTags]),

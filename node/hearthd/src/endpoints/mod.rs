@@ -10,4 +10,5 @@
 //! `openapi.json` describes them, and is edited by hand. The tests check it against the responses.
 
 pub mod age;
+mod age_snapshot;
 pub mod compute;

@@ -35,6 +35,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("GET /local_program", "", WRITE, 200),
     ("PUT /age", r#"{"name":"app/a","age":1}"#, WRITE, 200),
     ("GET /age?prefix=app/", "", READ, 200),
+    ("GET /ages?prefix=app/", "", READ, 200),
     ("GET /age/{app/a}", "", READ, 200),
     ("DELETE /age/{app/none}", "", WRITE, 204),
     ("GET /v1/kv?prefix=app/", "", READ, 200),
@@ -48,6 +49,8 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("GET /v1/history/{app/k}", "", READ, 200),
     ("GET /v1/watch?prefix=app/", "", READ, 200),
     ("POST /v1/compact", "{}", ADMIN, 400),
+    ("GET /v1/tables", "", READ, 200),
+    ("GET /v1/tables/{app/}", "", READ, 404),
     ("GET /v1/indexes", "", READ, 200),
     ("POST /v1/indexes/{app/:by:a}", "{}", READ, 503),
     ("PUT /v1/indexes/{invalid}", "", ADMIN, 400),
@@ -386,7 +389,7 @@ fn an_index_is_audited_and_reveals_only_readable_keys() {
                 .lines()
                 .any(|it| it.contains("audit") && it.contains("index app/:by:a"))
     }));
-    for line in ["GET /v1/indexes", "GET /v1/cluster"] {
+    for line in ["GET /v1/indexes", "GET /v1/tables", "GET /v1/cluster"] {
         assert!(get(line, &admin).contains("app:by:a") && !get(line, &reader).contains("app:by:a"));
     }
     for (body, expected) in [

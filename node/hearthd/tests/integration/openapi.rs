@@ -223,6 +223,7 @@ fn parameter_validation_matches_schema() {
                 .replace("{key}", "probe")
                 .replace("{name}", "probe")
                 .replace("{index}", "probe:by:a")
+                .replace("{table}", "probe")
                 .replace("{member}", "nobody")
                 .replace("{id}", "9999999");
             let parameters = operation["parameters"].as_array().unwrap();

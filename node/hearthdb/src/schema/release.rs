@@ -136,8 +136,14 @@ async fn update_catalog(tx: &Transaction, tables: &BTreeMap<String, TableInfo>) 
     }
     for (prefix, info) in tables {
         let key = CATALOG.key(prefix);
-        if none_if_undecodable(tx.get(&key).await)?.as_ref() != Some(info) {
-            tx.replace(&key, info);
+        let old = none_if_undecodable(tx.get(&key).await)?;
+        let mut new = info.clone();
+        // An import has named the parts of the key, which a declaration cannot do.
+        if let Some(old) = old.as_ref().filter(|old| old.key.len() == new.key.len()) {
+            new.key_columns.clone_from(&old.key_columns);
+        }
+        if old.as_ref() != Some(&new) {
+            tx.replace(&key, &new);
         }
     }
     Ok(())

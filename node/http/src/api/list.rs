@@ -17,6 +17,7 @@ use hearthdb_raft::{
 };
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::budget::Permit;
+use hearthdb_server::request::buffers::Reservation;
 use hearthdb_server::request::caller::{Caller, Consistency, ResultSize};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::{Code, Problem};
@@ -39,7 +40,7 @@ use {
 /// The parameters that a list of keys shares with a query of an index.
 pub(super) const PAGE_PARAMETERS: [&str; 10] =
     ["prefix", "start", "end", "after", "offset", "limit", "values", "text", "reverse", "count"];
-const LIMIT_DEFAULT: u64 = 100;
+pub(super) const LIMIT_DEFAULT: u64 = 100;
 /// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix
 /// of internal keys, so no client's key starts with it.
 const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
@@ -161,8 +162,7 @@ pub(super) fn parse_page(
     Ok((request, encoding))
 }
 
-/// Responds with the page that `read` takes from `view`, or from a later view if the request has to
-/// wait for memory.
+/// Responds with the page that `read` takes from `view`. See [`read_page`].
 pub(super) async fn respond_with_page<F: Future<Output = Result<RangePage, Problem>>>(
     caller: &Caller,
     request: &RangeRequest,
@@ -171,10 +171,28 @@ pub(super) async fn respond_with_page<F: Future<Output = Result<RangePage, Probl
     scan_permit: Option<Permit>,
     read: impl Fn(View) -> F,
 ) -> Result<Response, Problem> {
-    let (store, read) = (caller.store().await?, &read);
+    let memory_bytes = |page: &RangePage| page_memory_bytes(request, page, encoding);
+    let (page, values, reservation) =
+        read_page(caller, request, view, scan_permit, read, memory_bytes).await?;
+    headers.insert(HEARTH_REVISION, page.revision.into());
+    let body = to_key_page(request, &page, &values, encoding, caller.store().await?.now_ms());
+    Ok((headers, reservation.into_response(&body)?).into_response())
+}
+
+/// Returns the page that `read` takes from `view`, or from a later view if the request has to wait for
+/// memory. Also returns its values, if they were requested, and a reservation of `memory_bytes`.
+pub(super) async fn read_page<F: Future<Output = Result<RangePage, Problem>>>(
+    caller: &Caller,
+    request: &RangeRequest,
+    view: View,
+    scan_permit: Option<Permit>,
+    read: impl Fn(View) -> F,
+    memory_bytes: impl Fn(&RangePage) -> usize,
+) -> Result<(RangePage, Vec<Bytes>, Reservation), Problem> {
+    let (read, memory_bytes) = (&read, &memory_bytes);
     let read = |view: View| async move {
         let page = read(view).await?;
-        let bytes = page_memory_bytes(request, &page, encoding);
+        let bytes = memory_bytes(&page);
         Ok::<_, Problem>(((page, bytes), ResultSize::unpaced(bytes)))
     };
     let ((page, bytes), reservation) = caller.read_and_reserve(view, read).await?;
@@ -185,13 +203,11 @@ pub(super) async fn respond_with_page<F: Future<Output = Result<RangePage, Probl
         true => {
             let records = page.records.iter().map(|(_, record)| record.clone());
             let records = Vec::from_iter(records);
-            store.read_values(&records, records.len() > 1).await?
+            caller.store().await?.read_values(&records, records.len() > 1).await?
         }
         false => Vec::new(),
     };
-    headers.insert(HEARTH_REVISION, page.revision.into());
-    let body = to_key_page(request, &page, &values, encoding, store.now_ms());
-    Ok((headers, reservation.into_response(&body)?).into_response())
+    Ok((page, values, reservation))
 }
 
 /// Parses `delimiter`. A common prefix always begins with `prefix`, so it reveals nothing outside

@@ -17,6 +17,7 @@ pub(crate) mod locks;
 pub mod logs;
 pub(crate) mod metrics;
 pub(crate) mod sessions;
+pub(crate) mod tables;
 pub(crate) mod tokens;
 pub(crate) mod txn;
 pub(crate) mod watch;

@@ -36,6 +36,12 @@ pub(crate) fn index(uri: &Uri) -> Result<IndexDefinition, Problem> {
     name.parse().map_err(|reason: String| Problem::new(Code::InvalidName, reason))
 }
 
+/// Returns the prefix in `/v1/tables/{*table}`.
+pub(crate) fn table(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
+    let prefix = decode("table", Code::InvalidName, skip_segments(uri, 2))?;
+    check_key("table", Code::InvalidName, &prefix).map(|()| prefix)
+}
+
 /// Validates a key in a query or a body.
 pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
     check_key(field, Code::InvalidKey, &key).map(|()| key)

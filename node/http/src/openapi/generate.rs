@@ -21,7 +21,7 @@ use crate::routes;
 /// Name of the security scheme in the document.
 const SECURITY_SCHEME: &str = "token";
 /// Tags of operations whose responses reflect stored data.
-const DATA_TAGS: [&str; 3] = ["keys", "sessions", "locks"];
+const DATA_TAGS: [&str; 4] = ["keys", "tables", "sessions", "locks"];
 /// Errors that any request can return, regardless of its path.
 const COMMON_ERRORS: [Code; 6] = [
     Code::InvalidRequest,
@@ -56,6 +56,7 @@ const COMMON_HEADERS: [(&str, &str); 4] = [
     ),
     tags(
         (name = "keys", description = "Binary values stored under UTF-8 keys"),
+        (name = "tables", description = "The rows of declared tables, by plain keys and indexed values"),
         (name = "indexes", description = "Unique and secondary indexes on the fields of JSON values"),
         (
             name = "sessions",

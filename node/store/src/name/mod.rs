@@ -5,6 +5,7 @@
 //! With `/` as the separator, `ann-marie/1` would precede `ann/1`.
 
 mod part;
+pub(crate) mod plain;
 #[cfg(test)]
 mod tests;
 

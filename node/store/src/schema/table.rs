@@ -28,7 +28,11 @@ impl TableDeclaration {
         Self {
             prefix: table.prefix().to_owned(),
             type_name: format!("Table<{}, {}>", type_name::<T>(), type_name::<K>()),
-            info: TableInfo { key: K::key_types(), columns: columns::<T>() },
+            info: TableInfo {
+                key: K::key_types(),
+                key_columns: Vec::new(),
+                columns: columns::<T>(),
+            },
             decode: |key, prefix_bytes, json| {
                 decode_name::<K>(key, prefix_bytes)?;
                 decode::<T>(key, json).map(drop)

@@ -119,8 +119,13 @@ async fn the_catalog_follows_the_release_that_started_last() -> Result<()> {
     assert_eq!(users, json!({"key": ["integer"], "columns": ["age"]}));
 
     cluster.store(0).put(Key::<u8>::new("hearth/releases"), &0).await?;
+    let imported = json!({"key": ["integer"], "key_columns": ["user_id"], "columns": ["x"]});
+    cluster.store(0).put(CATALOG.key("users/"), &imported).await?;
     cluster.upgrade(second).await.unwrap();
     assert_eq!(cluster.store(0).list(CATALOG).names().await?, ["a/1/", "b/", "users/"]);
+    let users = cluster.store(0).get(CATALOG.key("users/")).await?.unwrap().value;
+    assert_eq!(users["key_columns"], imported["key_columns"]);
+    assert_ne!(users["columns"], imported["columns"]);
     Ok(())
 }
 

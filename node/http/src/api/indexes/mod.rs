@@ -7,13 +7,16 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use hearthdb_api::indexes::{self as api, IndexInfo, IndexList};
 use hearthdb_raft::{Action, IndexState, IndexStatus, KeyRange, Op, Reply, State, WriteContext};
-use hearthdb_server::connections::parameters::reject_query;
-use hearthdb_server::request::caller::Caller;
+use hearthdb_server::connections::parameters::{Parameters, reject_query};
+use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
 
 use crate::extract::path;
 use crate::openapi::errors;
 use crate::response::AuditObject;
+
+#[cfg(test)]
+use crate::extract::consistency::ReadQuery;
 
 errors!(ListErrors: InvalidParameter, Overloaded);
 errors!(CreateErrors: InvalidName, InvalidParameter, IndexesFull, Overloaded, OutcomeUnknown);
@@ -34,11 +37,12 @@ pub(crate) struct IndexPath {
 /// Returns the state and progress of each index whose whole table the principal may read.
 #[cfg_attr(test, utoipa::path(
     get, path = "/v1/indexes", tag = "indexes", operation_id = "index_list",
+    params(ReadQuery),
     responses((status = 200, description = "The indexes", body = IndexList), ListErrors),
 ))]
 pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Json<IndexList>, Problem> {
-    reject_query(&uri)?;
-    let view = caller.linearizable_view().await?;
+    let params = Parameters::parse(&uri, &Consistency::PARAMETERS)?;
+    let (view, _) = caller.read(Consistency::from_parameters(&params)?, None).await?;
     Ok(Json(IndexList { items: readable(&caller, &view) }))
 }
 
@@ -96,7 +100,9 @@ fn readable(caller: &Caller, view: &State) -> Vec<IndexInfo> {
     view.index_statuses().into_iter().filter(is_readable).map(to_info).collect()
 }
 
-fn to_info(IndexStatus { definition, state, rows, rows_done, entries }: IndexStatus) -> IndexInfo {
+pub(super) fn to_info(
+    IndexStatus { definition, state, rows, rows_done, entries }: IndexStatus,
+) -> IndexInfo {
     let (state, failure) = match state {
         IndexState::Building => (api::IndexState::Building, None),
         IndexState::Ready => (api::IndexState::Ready, None),

@@ -66,7 +66,9 @@ pub(crate) struct IndexQuery {
     conditions: Conditions,
 }
 
-/// Query an index
+/// Query an index by position
+///
+/// **To query by plain values, use `GET /v1/tables/{table}`.** This route is for client libraries.
 ///
 /// Returns rows in the order of the index. The `key` of each item is a position: the term that
 /// encodes the row's fields, followed by its key. This is a linearizable read, and safe to resend.

@@ -1,0 +1,220 @@
+//! `GET /v1/tables/{table}`: reads a page of rows, by primary key or by an index.
+
+use axum::http::Uri;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use hearthdb_api::encoding::Base64;
+use hearthdb_api::headers::HEARTH_REVISION;
+use hearthdb_api::kv::PAGE_KEYS_MAX;
+use hearthdb_api::tables::{CATALOG_PREFIX, RowItem, RowPage, TableSummary};
+use hearthdb_index::IndexDefinition;
+use hearthdb_raft::{Key, KeyRange, RangePage, RangeRequest, View};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
+use hearthdb_server::request::caller::{Caller, Consistency};
+use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_store::schema::{decode_plain_name, encode_plain_name};
+use serde_json::value::RawValue;
+
+use super::index_range::{Filter, find_index, index_range};
+use super::read_catalog;
+use crate::api::list::{LIMIT_DEFAULT, key_json_bytes, read_page};
+use crate::extract::consistency::read_view;
+use crate::extract::{path, time};
+use crate::openapi::errors;
+use crate::response::PAGE_BYTES_MAX;
+
+#[cfg(test)]
+use crate::extract::consistency::{ReadQuery, RevisionQuery};
+
+const PARAMETERS: [&str; 10] =
+    ["index", "equal", "start", "end", "after", "limit", "reverse", "count", "revision", "at"];
+/// Upper bound on the JSON size of a page without its rows, and of a row without its key and value.
+const ITEM_JSON_BYTES: usize = 128;
+
+errors!(RowErrors: InvalidName, InvalidParameter, FutureRevision, NotFound, Compacted, KeyTooLong,
+    Overloaded, NoLeader, IndexUnavailable, ReadFailed);
+
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(crate) struct TablePath {
+    /// The prefix of the table, such as `users/`.
+    #[param(min_length = 1)]
+    table: String,
+}
+
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct RowQuery {
+    /// Selects and sorts by this index instead of the primary key. It is the index's name, or only its
+    /// fields, such as `customer,paid_at::time`. An index has no history, and lacks the rows whose
+    /// first field is null.
+    index: Option<String>,
+    /// The value of the first part of the key or field of the index. Repeat it for the next ones.
+    /// For an index, `15`, `true` and `null` are JSON, unless the field holds only strings. Write
+    /// `"15"` with its quotes to select a string in any case.
+    equal: Option<Vec<String>>,
+    /// Selects the rows whose next part or field is at least this.
+    start: Option<String>,
+    /// Selects the rows whose next part or field is less than this, and is not null.
+    end: Option<String>,
+    /// The previous page's `next`.
+    after: Option<String>,
+    /// Maximum number of rows to return. A page also ends once it exceeds 4 MiB.
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<u64>,
+    /// Whether to list in descending order.
+    reverse: Option<bool>,
+    /// Whether to return `count`, the exact number of selected rows.
+    count: Option<bool>,
+    /// An RFC 3339 time reads the rows as they were then. See `GET /v1/kv`.
+    #[param(pattern = "^[0-9-]{10}[Tt][0-9:.]{8,}([Zz]|[+-][0-9:]{5})$")]
+    at: Option<String>,
+}
+
+/// List the rows of a table
+///
+/// `?equal=148` returns the row with that primary key, and `?index=customer&equal=15` the rows with
+/// that value in an index. To paginate, pass each page's `next` as `after`. Without an index, also pass
+/// the first page's `revision` for a consistent snapshot.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/v1/tables/{table}", tag = "tables", operation_id = "table_rows",
+    params(TablePath, RowQuery, RevisionQuery, ReadQuery),
+    responses((status = 200, description = "A page of rows", body = RowPage), RowErrors),
+))]
+pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+    let caller = &caller;
+    let known = [&PARAMETERS[..], &Consistency::PARAMETERS].concat();
+    let params = Parameters::parse_with_repeated(&uri, &known, &["equal"])?;
+    let consistency = Consistency::from_parameters(&params)?;
+    let mut request = parse_request(caller, &params).await?;
+    let table = read_table(caller, consistency, &path::table(&uri)?).await?;
+
+    // Until its range is known, the request counts as a scan of the whole table.
+    request.range = KeyRange::prefix(&*table.prefix);
+    let scan_permit = caller.admit_scan(&request).await?;
+    let (view, mut headers) = read_view(caller, consistency, request.revision).await?;
+    let filter = Filter {
+        equal: params.get_all("equal").collect(),
+        start: params.get("start"),
+        end: params.get("end"),
+    };
+    let index = params.get("index").map(|it| find_index(&view, &table.prefix, it)).transpose()?;
+    request.range = match &index {
+        Some(index) => index_range(&view, index, &filter)?,
+        None => key_range(&table, &filter).map_err(invalid_parameter)?,
+    };
+
+    let store = caller.store().await?;
+    let (request, index) = (&request, index.as_ref());
+    let read = |view: View| async move {
+        let Some(name) = index.map(IndexDefinition::name) else {
+            return Ok(store.range(view, request.clone()).await?);
+        };
+        view.index_range(name, request).ok_or_else(|| Problem::index_unavailable(&view, name))
+    };
+    let (page, values, reservation) =
+        read_page(caller, request, view, scan_permit, read, page_memory_bytes).await?;
+    let items = page.records.iter().zip(values);
+    let last = page.records.last().filter(|_| page.has_more);
+    let body = RowPage {
+        revision: page.revision,
+        items: items
+            .map(|((key, it), value)| to_item(&table, index, key, it.revision, value))
+            .collect(),
+        next: last.map(|(key, _)| BASE64_URL_SAFE_NO_PAD.encode(key)),
+        count: page.count,
+    };
+    headers.insert(HEARTH_REVISION, page.revision.into());
+    Ok((headers, reservation.into_response(&body)?).into_response())
+}
+
+/// Returns the request, except for its range.
+async fn parse_request(caller: &Caller, params: &Parameters) -> Result<RangeRequest, Problem> {
+    if params.get("index").is_some() && params.get("at").or(params.get("revision")).is_some() {
+        return Err(invalid_parameter(
+            "index: an index has no history. Remove index, or at and revision",
+        ));
+    }
+    let after = params.get("after").map(|cursor| BASE64_URL_SAFE_NO_PAD.decode(cursor));
+    let after = after.transpose().map_err(|_| {
+        invalid_parameter("after: malformed. Pass the previous page's next unchanged")
+    })?;
+    Ok(RangeRequest {
+        after: after.map(Key::from),
+        limit: params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?,
+        bytes_max: PAGE_BYTES_MAX,
+        count_values: true,
+        reverse: params.flag("reverse")?,
+        count: params.flag("count")?,
+        revision: match params.get("at") {
+            Some(at) => Some(time::revision_at(caller, params, at).await?),
+            None => params.number("revision", 1, u64::MAX)?,
+        },
+        ..RangeRequest::new(KeyRange::prefix(""))
+    })
+}
+
+async fn read_table(
+    caller: &Caller,
+    consistency: Consistency,
+    prefix: &str,
+) -> Result<TableSummary, Problem> {
+    let (view, _) = read_view(caller, consistency, None).await?;
+    let has_index = view.indexes.iter().any(|index| index.definition.prefix() == prefix);
+    let entry = KeyRange::single(format!("{CATALOG_PREFIX}{prefix}"));
+    let (mut tables, _) = read_catalog(caller, view, entry).await?;
+    tables.pop().or_else(|| has_index.then(|| TableSummary::new(prefix, None))).ok_or_else(|| {
+        let detail = format!(
+            "table: no table has the prefix {prefix:?}. Pass a whole prefix from GET /v1/tables, \
+             such as users/"
+        );
+        Problem::new(Code::NotFound, detail)
+    })
+}
+
+/// Returns the keys that `filter` selects.
+fn key_range(table: &TableSummary, filter: &Filter<'_>) -> Result<KeyRange, String> {
+    let encode = |next: Option<&str>| {
+        let values = Vec::from_iter(filter.equal.iter().copied().chain(next));
+        encode_plain_name(&table.key, &values).map(|name| format!("{}{name}", table.prefix))
+    };
+    let selected = match encode(None)? {
+        key if filter.equal.len() == table.key.len() => KeyRange::single(key),
+        prefix => KeyRange::prefix(prefix),
+    };
+    let start = encode(filter.start)?;
+    let end = filter.end.map(|end| encode(Some(end))).transpose()?;
+    Ok(selected.intersect(&KeyRange { start: start.into(), end: end.map(Key::from) }))
+}
+
+/// A key appears as `key`, `primary_key` and perhaps `next`. A value is read, parsed, and encoded.
+fn page_memory_bytes(page: &RangePage) -> usize {
+    let rows = page
+        .records
+        .iter()
+        .map(|(key, record)| ITEM_JSON_BYTES + 5 * key_json_bytes(key) + 4 * record.value_bytes());
+    ITEM_JSON_BYTES + rows.sum::<usize>()
+}
+
+/// With an `index`, the `position` is a term followed by the key.
+fn to_item(
+    table: &TableSummary,
+    index: Option<&IndexDefinition>,
+    position: &Key,
+    revision: u64,
+    value: Bytes,
+) -> RowItem {
+    let text = position.to_string_lossy();
+    let key = index.and_then(|index| index.row_key(&text)).unwrap_or(&text);
+    let name = key.strip_prefix(&table.prefix).filter(|_| position.as_binary().is_none());
+    let primary_key = name.and_then(|name| decode_plain_name(&table.key, name)).and_then(|parts| {
+        parts.iter().map(|part| RawValue::from_string(part.to_json()).ok()).collect()
+    });
+    let row = serde_json::from_slice::<Box<RawValue>>(&value).ok();
+    let value = row.is_none().then(|| Base64(value.into()));
+    RowItem { key: key.to_owned(), primary_key, revision, row, value }
+}
