@@ -12,8 +12,9 @@ use hearth_client::endpoint::EndpointError;
 
 use super::exit_report::ExitReport;
 use super::support::context_file::default_path;
-use crate::commands::Cli;
 use crate::commands::kv::Kv;
+use crate::commands::table::Table;
+use crate::commands::{Cli, Command as Subcommand};
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
 use crate::support::credentials::Sensitive;
@@ -49,7 +50,7 @@ where
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.connection.password = Sensitive::from_variable("HEARTH_PASSWORD");
     cli.connection.prefer_flags(&matches);
-    if let crate::commands::Command::Lock(lock) = &mut cli.command {
+    if let Subcommand::Lock(lock) = &mut cli.command {
         lock.has_separator = args.iter().any(|arg| arg == "--");
     }
     // Checked by hand because clap's conflicts would also apply to environment variables, which are
@@ -63,11 +64,16 @@ where
             }
         }
     }
-    if is_flag("output")
-        && cli.output == Format::Table
-        && matches!(cli.command, crate::commands::Command::Kv(Kv::Export(_)))
-    {
-        return Err(conflict("--output table", "kv export"));
+    let other_format = match (&cli.command, cli.output) {
+        (Subcommand::Kv(Kv::Export(_)), Format::Table) => Some(("--output table", "kv export")),
+        (Subcommand::Table(Table::Export(_)), Format::Table) => {
+            Some(("--output table", "table export"))
+        }
+        (Subcommand::Sql(sql), _) if sql.csv => Some(("--output", "--csv")),
+        _ => None,
+    };
+    if let Some((argument, other)) = other_format.filter(|_| is_flag("output")) {
+        return Err(conflict(argument, other));
     }
     Ok(cli)
 }

@@ -80,19 +80,26 @@ def seconds_of(action):
     return time.monotonic() - start
 
 
-def measure_times(hearth, rows):
-    bed = hearth.bed
-    file = bed.directory / "posts.jsonl"
+def write_posts(hearth, rows, body_bytes=200):
+    """Returns a file for `hearth kv import`, with more posts."""
+    file = hearth.bed.directory / "posts.jsonl"
     with open(file, "w") as lines:
         for post in range(SEED_POSTS, SEED_POSTS + rows):
-            row = {"slug": f"seed-{post}", "topic": post % 100, "author": 1, "body": "x" * 200}
+            row = {"slug": f"seed-{post}", "topic": post % 100, "author": 1, "body": "x" * body_bytes}
             text = json.dumps(row, separators=(",", ":"))
             print(json.dumps({"key": f"posts/{post:020}", "text": text}), file=lines)
     hearth.posts += rows
+    return file
 
-    def cli(*arguments):
-        command = [bed.programs / "hearth", f"--endpoints={','.join(hearth.api)}", *arguments]
-        subprocess.run(command, stdout=subprocess.DEVNULL, stderr=bed.log, check=True)
+
+def run_cli(hearth, *arguments):
+    bed = hearth.bed
+    command = [bed.programs / "hearth", f"--endpoints={','.join(hearth.api)}", *arguments]
+    subprocess.run(command, stdout=subprocess.DEVNULL, stderr=bed.log, check=True)
+
+
+def measure_times(hearth, rows):
+    file = write_posts(hearth, rows)
 
     def report(action, seconds):
         memory = (memory_bytes(replace(hearth, pids=[pid]), "RssAnon") for pid in hearth.pids)
@@ -106,8 +113,8 @@ def measure_times(hearth, rows):
         wait_for_route(hearth.addresses, "/empty")
 
     print_header([f"{hearth.posts:,} rows"], ["seconds", "anonymous RSS of each node, MiB"])
-    report(f"import of {rows:,}", seconds_of(lambda: cli("kv", "import", file)))
-    report("export", seconds_of(lambda: cli("kv", "export", "posts/")))
+    report(f"import of {rows:,}", seconds_of(lambda: run_cli(hearth, "kv", "import", file)))
+    report("export", seconds_of(lambda: run_cli(hearth, "kv", "export", "posts/")))
     report_scan("row check", is_backfill=False, version="1")
     report_scan("backfill", is_backfill=True, backfill="a")
     report_scan("its pass at a restart", is_backfill=True)

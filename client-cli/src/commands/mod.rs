@@ -29,7 +29,9 @@ pub mod migrate;
 pub mod queue;
 pub mod security;
 pub mod session;
+pub mod sql;
 pub mod status;
+pub mod table;
 pub mod token;
 
 /// Default timeout for membership changes, which may have to wait for a previous change and for a
@@ -89,7 +91,12 @@ pub enum Command {
     Kv(kv::Kv),
     /// Stream changes to keys as they happen (same as `kv watch`)
     Watch(kv::watch::Watch),
-    /// List and drop indexes
+    /// Run a read-only SQLite query on the tables, the age lists and the keys
+    Sql(sql::Sql),
+    /// Look up, import and export the rows of tables
+    #[command(subcommand)]
+    Table(table::Table),
+    /// List, create and drop indexes
     #[command(subcommand)]
     Index(index::Index),
     /// Read and write lists of ages, stored by name
@@ -152,6 +159,8 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
         Command::Cluster(command) => command.run(connection, output).await,
         Command::Kv(command) => command.run(&connection.client(output)?, output).await,
         Command::Watch(command) => command.run(&connection.client(output)?, output).await,
+        Command::Sql(command) => command.run(connection, output).await,
+        Command::Table(command) => command.run(connection, output).await,
         Command::Index(command) => command.run(&connection.client(output)?, output).await,
         Command::Age(command) => command.run(&connection.client(output)?, output).await,
         Command::Lock(command) => command.run(&connection.client(output)?, output).await,
@@ -180,6 +189,8 @@ impl Command {
             self,
             Self::Kv(_)
                 | Self::Watch(_)
+                | Self::Sql(_)
+                | Self::Table(_)
                 | Self::Age(_)
                 | Self::Lock(_)
                 | Self::Elect(_)
@@ -206,7 +217,8 @@ impl Command {
                         | kv::Kv::Compact(_)
                 )
             }
-            Self::Index(index) => matches!(index, index::Index::Drop(_)),
+            Self::Table(table) => matches!(table, table::Table::Import(_)),
+            Self::Index(index) => !matches!(index, index::Index::List(_)),
             Self::Age(age) => !matches!(age, age::Age::Get(_)),
             Self::Session(session) => matches!(session, session::Session::Close(_)),
             Self::Queue(queue) => matches!(queue, queue::Queue::Retry(_) | queue::Queue::Delete(_)),

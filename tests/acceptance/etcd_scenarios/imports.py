@@ -1,11 +1,10 @@
-"""`hearth kv import` and `hearth age import` with the output of real programs."""
+"""`hearth kv import`, `hearth age import` and `hearth table` with the output of real programs."""
 
 import base64
 import http.server
 import json
-import pathlib
+import os
 import random
-import re
 import signal
 import subprocess
 import sys
@@ -14,6 +13,7 @@ import urllib.parse
 
 import requests
 
+from . import tables
 from .cluster import Cluster
 from .patroni import POSTGRES, create_home
 from .sandbox import (
@@ -120,7 +120,8 @@ def from_hearth(sandbox, cluster):
     sandbox.passed("hearth kv export")
 
 
-def from_postgres(sandbox, cluster):
+def start_postgres(sandbox):
+    """Returns a command that runs its next argument in a new server."""
     home, (host, port) = sandbox.directory / "postgres", sandbox.address().split(":")
     unprivileged = create_home(home)
     run(*unprivileged, POSTGRES / "initdb", "--no-sync", "--no-locale", "--encoding=UTF8",
@@ -131,8 +132,13 @@ def from_postgres(sandbox, cluster):
     # A clean shutdown releases the server's shared memory.
     sandbox.callback(server.wait, TIMEOUT_SECONDS)
     sandbox.callback(server.terminate)
-    psql = [POSTGRES / "psql", "--no-psqlrc", "-h", host, "-p", port, "-U", "postgres", "-c"]
+    os.environ |= {"PGHOST": host, "PGPORT": port, "PGUSER": "postgres"}
+    psql = [POSTGRES / "psql", "--no-psqlrc", "-c"]
     wait_until("PostgreSQL", lambda: run(*psql, "SELECT 1"))
+    return psql
+
+
+def from_postgres(sandbox, cluster, psql):
     rows = ",".join(f"($${name}$$, {age})" for name, ages in AGES.items() for age in ages)
     run(*psql, "CREATE TABLE ages (id serial, name text, age int);"
         f"INSERT INTO ages (name, age) VALUES {rows}")
@@ -158,20 +164,6 @@ def from_postgres(sandbox, cluster):
     run(*psql, "INSERT INTO ages (name, age) VALUES ('Bob', 1), ('Eve', NULL)")
     ensure_refused(cluster, "age", export("CSV"), "row 14: the name or the age is NULL")
     sandbox.passed("COPY … CSV")
-
-    guide = pathlib.Path(__file__).resolve().parents[3] / "docs/coming-from-sql.md"
-    name = 'a "b" \\ \x01\x02\né'
-    # The last column has the name of the table.
-    run(*psql, f"CREATE TABLE users AS SELECT 7 AS id, $${name}$$ AS name, NULL AS email, "
-        "'2027-01-31 23:30Z'::timestamptz AS joined, '{}'::jsonb AS users")
-    query = re.search("```sql\n(.*?)```", guide.read_text(), re.DOTALL)[1]
-    in_berlin = ["env", "PGTZ=Europe/Berlin", psql[0], "--quiet", *psql[1:]]
-    hearth(cluster, "kv", "import", stdin=run(*in_berlin, query).strip() + "\n")
-    row = json.loads(hearth(cluster, "kv", "get", "users/7"))
-    expected = {"name": name, "email": None, "joined": "2027-01-31T23:30:00+00:00", "users": {}}
-    ensure_equal("the row from PostgreSQL", expected, row)
-    hearth(cluster, "kv", "delete", "users/7")
-    sandbox.passed("the export in Coming from SQL")
 
 
 def start_proxy(sandbox, target, on_third_batch):
@@ -267,7 +259,9 @@ def main():
         finish_killed_import = kill_import(sandbox, cluster)
         from_hearth(sandbox, cluster)
         finish_killed_import()
-        from_postgres(sandbox, cluster)
+        psql = start_postgres(sandbox)
+        from_postgres(sandbox, cluster, psql)
+        tables.check(sandbox, cluster)
         kill_leader(sandbox, cluster)
 
 

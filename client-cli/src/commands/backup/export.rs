@@ -5,8 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_client::backup::Header;
 
-use super::inspect::read_verified;
-use super::items::{Item, ItemDecoder, SESSION_EXPIRY_MIN};
+use super::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use super::summary::{format_taken, omitted_lines};
 use crate::commands::age::export::{HEADER_ROW, row};
 use crate::commands::kv::export_format::{Begin, End, Entry, Line};
@@ -64,7 +63,7 @@ async fn export_keys(
             }
             Item::Key { key, .. } if !key.starts_with(prefix.as_bytes()) => {}
             Item::Key { expiry: Some(SESSION_EXPIRY_MIN..), .. } => session_keys += 1,
-            Item::Key { key, expiry, content_type, value } => {
+            Item::Key { key, expiry, content_type, value, .. } => {
                 let Ok(key) = str::from_utf8(key) else {
                     // Reported after the verification, because damage may be the cause.
                     binary_key = Some(key.escape_ascii().to_string());
@@ -79,7 +78,7 @@ async fn export_keys(
                     has_session: false,
                 }))?;
             }
-            Item::Ages { .. } | Item::Other => {}
+            Item::Ages { .. } | Item::Index(_) | Item::Other => {}
         }
         Ok(())
     })
@@ -132,28 +131,4 @@ fn no_match(header: &Header, selection: &str) -> Failure {
         "the backup of {} has no {selection}. Check the spelling, or use another backup",
         format_taken(header)
     ))
-}
-
-/// Passes each item to `visit`. The items can be trusted only if the result is `Ok`.
-async fn read_items(
-    file: &Path,
-    mut visit: impl FnMut(Item<'_>) -> Result<(), Failure>,
-) -> Result<Header, Failure> {
-    let mut decoder = ItemDecoder::default();
-    let header = read_verified(file, |chunk| {
-        decoder.push(chunk);
-        while let Some(item) = decoder.next_item() {
-            visit(item)?;
-        }
-        Ok(())
-    })
-    .await?;
-    if !decoder.is_complete() {
-        return Err(Failure::Failed(format!(
-            "cannot decode {}. Restore it with Hearth {}, and save a new backup",
-            file.display(),
-            header.hearth.escape_debug()
-        )));
-    }
-    Ok(header)
 }

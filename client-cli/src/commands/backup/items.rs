@@ -3,8 +3,13 @@
 //! The layout is frozen, and defined in `raft/state/src/snapshot/items.rs`. The checksums of the
 //! frames are not checked, because that of the file covers them.
 
+use std::path::Path;
+
 use bincode::Options;
 use hearth_client::backup::Header;
+
+use super::inspect::read_verified;
+use crate::support::failure::Failure;
 
 /// The bytes between the header and the first frame.
 const MAGIC: &[u8] = b"HEARTHK\x02";
@@ -19,19 +24,52 @@ const AGES: u8 = 2;
 const END: u8 = 8;
 /// Tokens, sessions, locks and similar records have keys with this prefix.
 const INTERNAL_KEY_PREFIX: &[u8] = b"\0hearth/";
+const INDEX_KEY_PREFIX: &[u8] = b"\0hearth/indexes/";
 /// An expiry from this value on is not a time, but identifies a session.
 pub(super) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
 
 /// A part of a backup.
-pub(super) enum Item<'a> {
+pub(crate) enum Item<'a> {
     /// The first item.
     Header { revision: u64 },
     /// A key that clients can read. The expiry is in milliseconds since the Unix epoch.
-    Key { key: &'a [u8], expiry: Option<u64>, content_type: &'a str, value: &'a [u8] },
+    Key {
+        key: &'a [u8],
+        revision: u64,
+        expiry: Option<u64>,
+        content_type: &'a str,
+        value: &'a [u8],
+    },
+    /// The name of an index.
+    Index(&'a [u8]),
     /// The next ages of a list.
     Ages { name: &'a str, ages: &'a [u8] },
     /// Anything that is not exported.
     Other,
+}
+
+/// Passes each item to `visit`. The items can be trusted only if the result is `Ok`.
+pub(crate) async fn read_items(
+    file: &Path,
+    mut visit: impl FnMut(Item<'_>) -> Result<(), Failure>,
+) -> Result<Header, Failure> {
+    let mut decoder = ItemDecoder::default();
+    let header = read_verified(file, |chunk| {
+        decoder.push(chunk);
+        while let Some(item) = decoder.next_item() {
+            visit(item)?;
+        }
+        Ok(())
+    })
+    .await?;
+    if !decoder.is_complete() {
+        return Err(Failure::Failed(format!(
+            "cannot decode {}. Restore it with Hearth {}, and save a new backup",
+            file.display(),
+            header.hearth.escape_debug()
+        )));
+    }
+    Ok(header)
 }
 
 #[derive(Default, PartialEq, Eq)]
@@ -102,12 +140,12 @@ fn decode(body: &[u8]) -> bincode::Result<Item<'_>> {
     let options = bincode::DefaultOptions::new();
     Ok(match body {
         [ENCODING, KEY, fields @ ..] => {
-            let (key, _revisions, expiry, content_type, value): (&[u8], [u64; 3], _, _, _) =
+            let (key, [revision, ..], expiry, content_type, value): (&[u8], [u64; 3], _, _, _) =
                 options.deserialize(fields)?;
             if key.starts_with(INTERNAL_KEY_PREFIX) {
-                return Ok(Item::Other);
+                return Ok(key.strip_prefix(INDEX_KEY_PREFIX).map_or(Item::Other, Item::Index));
             }
-            Item::Key { key, expiry, content_type, value }
+            Item::Key { key, revision, expiry, content_type, value }
         }
         [ENCODING, AGES, fields @ ..] => {
             let (name, _revisions, ages): (_, [u64; 2], _) = options.deserialize(fields)?;

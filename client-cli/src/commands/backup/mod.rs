@@ -10,10 +10,10 @@ use crate::support::output::Output;
 
 pub mod export;
 pub mod inspect;
-mod items;
+pub(super) mod items;
 pub mod restore;
 pub mod save;
-mod summary;
+pub(super) mod summary;
 
 /// Subcommands of `hearth backup`.
 #[derive(Debug, clap::Subcommand)]

@@ -32,13 +32,13 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
 }
 
 /// Formats the time at which the backup was taken.
-pub(super) fn format_taken(header: &Header) -> String {
+pub(crate) fn format_taken(header: &Header) -> String {
     let time = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
     time.map_or_else(|| "-".to_owned(), |it| humantime::format_rfc3339_seconds(it).to_string())
 }
 
 /// Returns one line for each omitted key that the header names, and one for the others.
-pub(super) fn omitted_lines(header: &Header) -> Vec<String> {
+pub(crate) fn omitted_lines(header: &Header) -> Vec<String> {
     let named = header.omitted.iter().map(|key| escape_control_chars(key));
     let mut lines: Vec<_> = named.map(|key| format!("omitted: {key}")).collect();
     if let more @ 1.. = header.omitted_keys.saturating_sub(lines.len() as u64) {

@@ -1,10 +1,11 @@
-//! `hearth index`: lists and drops indexes.
+//! `hearth index`: lists, creates and drops indexes.
 
 use hearth_client::client::Client;
 
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+pub mod create;
 pub mod drop;
 pub mod list;
 
@@ -13,6 +14,8 @@ pub mod list;
 pub enum Index {
     /// List the indexes, with their state and progress
     List(list::List),
+    /// Build an index on fields of a table
+    Create(create::Create),
     /// Remove an index, and keep its rows
     Drop(drop::DropIndex),
 }
@@ -22,6 +25,7 @@ impl Index {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::List(command) => command.run(client, output).await,
+            Self::Create(command) => command.run(client, output).await,
             Self::Drop(command) => command.run(client, output).await,
         }
     }

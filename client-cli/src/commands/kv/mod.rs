@@ -15,7 +15,7 @@ pub mod history;
 pub mod import;
 mod input;
 pub mod list;
-mod moment;
+pub(super) mod moment;
 pub mod put;
 pub mod revert;
 pub mod txn;

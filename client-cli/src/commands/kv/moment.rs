@@ -33,7 +33,7 @@ enum Position {
 
 /// Selects the revision of a read.
 #[derive(Debug, clap::Args)]
-pub(super) struct PastArgs {
+pub(crate) struct PastArgs {
     /// Read the data as it was at this revision [default: the current revision]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     revision: Option<u64>,
@@ -44,8 +44,13 @@ pub(super) struct PastArgs {
 }
 
 impl PastArgs {
+    /// Returns whether a revision or a time was given.
+    pub(crate) fn is_set(&self) -> bool {
+        self.revision.is_some() || self.at.is_some()
+    }
+
     /// Returns the revision at which to read `keys`, or `None` for the current one.
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         keys: &ListOptions,
         client: &Client,

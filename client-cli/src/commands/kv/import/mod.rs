@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use hearth_client::batch::{BODY_BYTES_MAX, OPERATIONS_MAX, Operation};
 use hearth_client::client::Client;
-use hearth_client::error::Code;
+use hearth_client::error::{Code, Problem};
 use hearth_client::kv::Condition;
 use serde::Serialize;
 
@@ -23,7 +23,7 @@ use crate::support::import::{
 use crate::support::output::{Format, Output};
 
 mod lines;
-mod staging;
+pub(crate) mod staging;
 
 /// Maximum size of an operation in JSON, excluding its key and value.
 const OPERATION_OVERHEAD_BYTES: usize = 700;
@@ -55,12 +55,15 @@ pub struct Import {
 
 /// Number of keys that were written, and that were skipped for each reason.
 #[derive(Default, Serialize)]
-struct ImportOutput {
-    set: u64,
-    kept: u64,
+pub(crate) struct ImportOutput {
+    pub(crate) set: u64,
+    pub(crate) kept: u64,
     expired: u64,
     session_keys: u64,
 }
+
+/// Receives the line, the key and the problem of a put that has failed. An error ends the import.
+pub(crate) type OnProblem<'a> = dyn FnMut(u64, &str, Box<Problem>) -> Result<(), Failure> + 'a;
 
 /// Operations waiting to be sent, with their line numbers and keys.
 #[derive(Default)]
@@ -78,7 +81,12 @@ impl Import {
         let mut counts =
             ImportOutput { session_keys: staged.session_keys, ..ImportOutput::default() };
         let total = staged.keys;
-        if let Err(failure) = self.write_keys(client, staged, &mut counts).await {
+        let mut stop = |line, key: &str, mut problem: Box<Problem>| {
+            problem.detail = format!("line {line}: {}", problem.detail);
+            Err(write_failure(key, problem))
+        };
+        let written = write_keys(client, staged, self.skip_existing, &mut counts, &mut stop).await;
+        if let Err(failure) = written {
             output.note(&format!(
                 "the import is incomplete: it set at least {} of {}{}",
                 counts.set,
@@ -102,48 +110,51 @@ impl Import {
         }
         output.line(&summary)
     }
+}
 
-    async fn write_keys(
-        &self,
-        client: &Client,
-        staged: Staged,
-        counts: &mut ImportOutput,
-    ) -> Result<(), Failure> {
-        let bar = progress_bar(staged.keys, "keys");
-        let mut batch = PendingBatch::default();
-        for entry in bar.wrap_iter(staged.into_entries()) {
-            let (line, entry) = entry.map_err(Failure::Failed)?;
-            let bytes = operation_bytes_max(entry.key.len(), entry.value.len());
-            if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
-                std::mem::take(&mut batch).send(client, counts).await?;
-            }
-            let key = entry.key.clone();
-            let Some(operation) = self.to_operation(entry, SystemTime::now()) else {
-                counts.expired += 1;
-                continue;
-            };
-            batch.operations.push(operation);
-            batch.keys.push((line, key));
-            batch.bytes += bytes;
+/// Writes the keys in batches.
+pub(crate) async fn write_keys(
+    client: &Client,
+    staged: Staged,
+    skip_existing: bool,
+    counts: &mut ImportOutput,
+    on_problem: &mut OnProblem<'_>,
+) -> Result<(), Failure> {
+    let bar = progress_bar(staged.keys, "keys");
+    let mut on_problem = |line, key: &str, problem| bar.suspend(|| on_problem(line, key, problem));
+    let mut batch = PendingBatch::default();
+    for entry in bar.wrap_iter(staged.into_entries()) {
+        let (line, entry) = entry.map_err(Failure::Failed)?;
+        let bytes = operation_bytes_max(entry.key.len(), entry.value.len());
+        if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
+            std::mem::take(&mut batch).send(client, counts, &mut on_problem).await?;
         }
-        batch.send(client, counts).await
+        let key = entry.key.clone();
+        let Some(operation) = to_operation(entry, skip_existing, SystemTime::now()) else {
+            counts.expired += 1;
+            continue;
+        };
+        batch.operations.push(operation);
+        batch.keys.push((line, key));
+        batch.bytes += bytes;
     }
+    batch.send(client, counts, &mut on_problem).await
+}
 
-    /// Returns the put for `entry`, or `None` if the key has expired by `now`.
-    fn to_operation(&self, entry: Entry, now: SystemTime) -> Option<Operation> {
-        let mut operation = Operation::put(entry.key, entry.value);
-        if let Some(content_type) = entry.content_type {
-            operation = operation.content_type(content_type);
-        }
-        if let Some(deadline) = entry.expires_at {
-            let ttl = deadline.duration_since(now).ok();
-            operation = operation.ttl(ttl.filter(|ttl| !ttl.is_zero())?);
-        }
-        if self.skip_existing {
-            operation = operation.only_if(Condition::Absent);
-        }
-        Some(operation)
+/// Returns the put for `entry`, or `None` if the key has expired by `now`.
+fn to_operation(entry: Entry, skip_existing: bool, now: SystemTime) -> Option<Operation> {
+    let mut operation = Operation::put(entry.key, entry.value);
+    if let Some(content_type) = entry.content_type {
+        operation = operation.content_type(content_type);
     }
+    if let Some(deadline) = entry.expires_at {
+        let ttl = deadline.duration_since(now).ok();
+        operation = operation.ttl(ttl.filter(|ttl| !ttl.is_zero())?);
+    }
+    if skip_existing {
+        operation = operation.only_if(Condition::Absent);
+    }
+    Some(operation)
 }
 
 /// Returns an upper bound of the size of a put in a request. JSON needs up to six bytes
@@ -153,7 +164,12 @@ pub(super) fn operation_bytes_max(key_bytes: usize, value_bytes: usize) -> usize
 }
 
 impl PendingBatch {
-    async fn send(self, client: &Client, counts: &mut ImportOutput) -> Result<(), Failure> {
+    async fn send(
+        self,
+        client: &Client,
+        counts: &mut ImportOutput,
+        on_problem: &mut OnProblem<'_>,
+    ) -> Result<(), Failure> {
         if self.operations.is_empty() {
             return Ok(());
         }
@@ -162,10 +178,7 @@ impl PendingBatch {
             match result {
                 Ok(_) => counts.set += 1,
                 Err(problem) if problem.has_code(Code::PreconditionFailed) => counts.kept += 1,
-                Err(mut problem) => {
-                    problem.detail = format!("line {line}: {}", problem.detail);
-                    return Err(write_failure(&key, problem));
-                }
+                Err(problem) => on_problem(line, &key, problem)?,
             }
         }
         Ok(())

@@ -18,43 +18,68 @@ use crate::support::import::{Input, quote};
 /// The server's maximum TTL.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
 
+/// The keys that have passed their checks so far.
+pub(crate) struct Staging {
+    keys: HashSet<Box<str>>,
+    file: BufWriter<File>,
+}
+
 /// An input that has passed all checks.
 #[derive(Debug)]
-pub(super) struct Staged {
+pub(crate) struct Staged {
     /// Number of keys in `file`.
-    pub(super) keys: u64,
+    pub(crate) keys: u64,
     /// Number of keys that were skipped because they are attached to a session.
     pub(super) session_keys: u64,
     /// One numbered [`Line`] per key. The file has no name, so it cannot outlive the process.
     file: File,
 }
 
+impl Staging {
+    pub(crate) fn new() -> Result<Self, String> {
+        let file = BufWriter::new(tempfile::tempfile().map_err(staging_error)?);
+        Ok(Self { keys: HashSet::new(), file })
+    }
+
+    /// Returns the reason why `entry` cannot be imported, as the end of a sentence about its key.
+    pub(crate) fn check(&self, entry: &Entry) -> Result<(), String> {
+        if self.keys.contains(entry.key.as_str()) {
+            return Err("appears more than once. Keep one of its entries".to_owned());
+        }
+        find_problem(entry).map_or(Ok(()), Err)
+    }
+
+    /// Adds an entry that has passed [`Staging::check`].
+    pub(crate) fn push(&mut self, line: u64, entry: Entry) -> Result<(), String> {
+        self.keys.insert(entry.key.as_str().into());
+        serde_json::to_writer(&mut self.file, &(line, Line::new(entry)))
+            .map_err(|error| staging_error(error.into()))
+    }
+
+    pub(crate) fn finish(mut self) -> Result<Staged, String> {
+        self.file.flush().and_then(|()| self.file.rewind()).map_err(staging_error)?;
+        Ok(Staged { keys: self.keys.len() as u64, session_keys: 0, file: self.file.into_parts().0 })
+    }
+}
+
 impl Staged {
     /// Reads all of `input`. The error describes the first problem and its position.
     pub(super) fn read(input: Input, skip_session_keys: bool) -> Result<Self, String> {
         reject_foreign_format(&input.head)?;
-        let mut file = BufWriter::new(tempfile::tempfile().map_err(staging_error)?);
-        let (mut keys, mut session_keys) = (HashSet::new(), 0);
+        let mut staging = Staging::new()?;
+        let mut session_keys = 0;
         let on_entry = |number: u64, entry: Entry| {
             input.position.end_entry();
             if entry.has_session && skip_session_keys {
                 session_keys += 1;
                 return Ok(());
             }
-            let problem = if keys.insert(Box::<str>::from(entry.key.as_str())) {
-                find_problem(&entry)
-            } else {
-                Some("appears more than once. Keep one of its entries".to_owned())
-            };
-            if let Some(problem) = problem {
-                return Err(format!("the key {} {problem}", quote(&entry.key)));
-            }
-            serde_json::to_writer(&mut file, &(number, Line::new(entry)))
-                .map_err(|error| staging_error(error.into()))
+            let checked = staging.check(&entry);
+            checked.map_err(|problem| format!("the key {} {problem}", quote(&entry.key)))?;
+            staging.push(number, entry)
         };
         lines::read(input.reader, on_entry)?;
-        file.flush().and_then(|()| file.rewind()).map_err(staging_error)?;
-        Ok(Self { keys: keys.len() as u64, session_keys, file: file.into_parts().0 })
+        Ok(Self { session_keys, ..staging.finish()? })
     }
 
     /// Returns the keys in input order, with their line numbers.
@@ -81,7 +106,7 @@ fn reject_foreign_format(head: &[u8]) -> Result<(), &'static str> {
     }
 }
 
-fn staging_error(error: io::Error) -> String {
+pub(crate) fn staging_error(error: io::Error) -> String {
     format!("cannot use a temporary file: {error}. Set TMPDIR to a directory with free space")
 }
 

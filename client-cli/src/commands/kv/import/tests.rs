@@ -3,16 +3,13 @@
 use std::io::{Cursor, Read, repeat};
 use std::time::{Duration, SystemTime};
 
-use clap::Parser;
 use hearth_client::batch::Operation;
 use hearth_client::kv::Condition;
 use hearth_client::mock_server::problem;
 
 use super::staging::Staged;
-use crate::commands::kv::Kv;
 use crate::commands::kv::export_format::Entry;
 use crate::commands::tests::run;
-use crate::commands::{Cli, Command};
 use crate::support::import::Input;
 
 const EXPORT: &str = r#"{"begin_export":{"revision":7}}
@@ -76,14 +73,10 @@ fn skips_session_keys_on_request() {
 
 #[test]
 fn ttl_continues_instead_of_restarting() {
-    let Command::Kv(Kv::Import(import)) = Cli::parse_from(["hearth", "kv", "import"]).command
-    else {
-        panic!("not an import");
-    };
     let operation_at = |seconds| {
         let line = r#"{"key":"k","text":"v","expires_at":"1970-01-01T00:01:00Z"}"#;
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        import.to_operation(read(line).unwrap().remove(0), now)
+        super::to_operation(read(line).unwrap().remove(0), false, now)
     };
     let expected = Operation::put("k", "v").ttl(Duration::from_secs(15));
     assert_eq!(operation_at(45), Some(expected));

@@ -1,0 +1,254 @@
+"""`hearth table` and `hearth sql`: a schema goes from PostgreSQL to Hearth and back, with the commands
+of the guide, and reporting queries get the same answers in both. The PG* variables select the server."""
+
+import csv
+import io
+import json
+import os
+import pathlib
+import pty
+import re
+import select
+import signal
+import subprocess
+import threading
+
+import duckdb
+import requests
+
+from .patroni import POSTGRES
+from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, run, wait_until
+
+HERE = pathlib.Path(__file__).resolve().parent
+GUIDE = HERE.parents[2] / "docs/how-to/move-tables.md"
+TABLES = "customer", "payment", "stock"
+# Each query, or a pair of PostgreSQL's and SQLite's.
+QUERIES = [
+    ("SELECT to_char(paid_at AT TIME ZONE 'UTC', 'YYYY-MM'), sum(amount) FROM payment GROUP BY 1 ORDER BY 1",
+     "SELECT strftime('%Y-%m', paid_at), sum(amount) FROM payment GROUP BY 1 ORDER BY 1"),
+    """SELECT name, count(*), sum(amount) FROM customer JOIN payment USING (customer_id)
+       GROUP BY name ORDER BY 3 DESC LIMIT 10""",
+    """SELECT country, count(*), count(avatar) FROM customer c
+       WHERE active AND NOT EXISTS (SELECT 1 FROM payment p WHERE p.customer_id = c.customer_id)
+       GROUP BY country ORDER BY country NULLS LAST""",
+    "SELECT avg(amount), min(amount), max(amount), sum(amount / 8), count(refunded_at) FROM payment",
+    """SELECT payment_id, sum(amount) OVER (ORDER BY payment_id) FROM payment WHERE customer_id = '1'
+       ORDER BY payment_id""",
+    ("SELECT tag, count(*) FROM customer, unnest(tags) tag GROUP BY 1 ORDER BY 1 NULLS FIRST",
+     "SELECT tag.value, count(*) FROM customer, json_each(tags) tag GROUP BY 1 ORDER BY 1"),
+    """SELECT customer.customer ->> 'plan', sum(CAST(customer.customer ->> 'seats' AS int)) FROM customer
+       WHERE customer_id <= 200 GROUP BY 1 ORDER BY 1""",
+    """SELECT warehouse, count(DISTINCT product), sum(quantity), count(*) FILTER (WHERE quantity IS NULL)
+       FROM stock WHERE day BETWEEN '2026-01-03' AND '2026-01-08' GROUP BY 1 ORDER BY 1""",
+    ("SELECT avg(extract(epoch FROM refunded_at - paid_at)) FROM payment WHERE paid_at >= '2026-11-30 12:00Z'",
+     """SELECT avg(unixepoch(refunded_at) - unixepoch(paid_at)) FROM payment
+        WHERE unixepoch(paid_at) >= unixepoch('2026-11-30 12:00Z')"""),
+    """WITH totals AS (SELECT customer_id, sum(amount) AS total FROM payment GROUP BY 1 HAVING count(*) > 15)
+       SELECT country, rank() OVER (ORDER BY avg(total) DESC), avg(total)
+       FROM totals LEFT JOIN customer USING (customer_id) GROUP BY country ORDER BY 2""",
+]
+
+
+class Shell:
+    """Runs `hearth`, `psql` and `sqlite3` in a directory of the sandbox."""
+
+    def __init__(self, sandbox, cluster):
+        self.directory = sandbox.directory / "tables"
+        self.directory.mkdir()
+        self.url = f"http://{cluster.http[0]}"
+        self.environment = os.environ | {
+            "PATH": f"{beside_hearthd('hearth').parent}:{POSTGRES}:{os.environ['PATH']}",
+            "HEARTH_ENDPOINTS": ",".join(cluster.http),
+            "HEARTH_TIMEOUT": "60s",
+            # The guide must not depend on the client's time zone.
+            "PGTZ": "Europe/Berlin",
+        }
+
+    def run(self, *command, **options):
+        return run(*command, env=self.environment, cwd=self.directory, **options)
+
+    def hearth(self, *arguments, **options):
+        return self.run("hearth", *arguments, **options)
+
+    def psql(self, query, *flags):
+        return self.run("psql", "-XAtq", "-v", "ON_ERROR_STOP=1", *flags, "-c", query)
+
+    def rows(self, *arguments):
+        lines = self.hearth(*arguments, "-o", "json").splitlines()
+        return [json.loads(line, parse_float=str) for line in lines]
+
+    def follow(self, heading):
+        """Runs the commands of a section of the guide."""
+        section = GUIDE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+        blocks = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
+        ensure(blocks, f"{heading} has no commands")
+        return self.run("bash", "-euo", "pipefail", "-c", "\n".join(blocks))
+
+    def request(self, method, path, **options):
+        response = requests.request(method, self.url + path, timeout=TIMEOUT_SECONDS, **options)
+        response.raise_for_status()
+        return response
+
+
+def round_trip(shell):
+    """a schema goes from PostgreSQL to Hearth and back, equal"""
+    def contents():
+        return {it: shell.psql(f"SELECT (t.*)::text FROM {it} t ORDER BY 1") for it in TABLES}
+
+    shell.psql((HERE / "tables.sql").read_text())
+    before = contents()
+    shell.follow("Move in from PostgreSQL")
+    ensure_equal("the sequence", "203", shell.hearth("kv", "get", "sequences/customer").strip())
+    shell.hearth("kv", "put", "sequences/customer", "210")
+    shell.psql(f"TRUNCATE {', '.join(TABLES)} RESTART IDENTITY")
+    shell.follow("Move out to PostgreSQL")
+    for table, rows in contents().items():
+        for old, new in zip(before[table].splitlines(), rows.splitlines(), strict=True):
+            ensure_equal(table, old, new)
+    ensure_equal("the next ID", "211\n", shell.psql("SELECT nextval('customer_customer_id_seq')"))
+
+
+def reports(shell):
+    """ten reporting queries give the same answers in both"""
+    def rounded(text):
+        def cell(it):
+            return round(float(it), 6) if re.fullmatch(r"-?\d+\.\d+|-?\d{1,9}", it) else it
+        return [list(map(cell, row)) for row in csv.reader(io.StringIO(text))][1:]
+
+    for query in QUERIES:
+        theirs, ours = query if isinstance(query, tuple) else (query, query)
+        expected = rounded(shell.run("psql", "-X", "--csv", "-c", theirs))
+        ensure(any(expected[0]), f"{theirs} has no result")
+        ensure_equal(ours, expected, rounded(shell.hearth("sql", "--csv", ours)))
+
+
+def other_readers(shell):
+    """DuckDB and sqlite3 read the exports, and the saved database"""
+    shell.follow("Analyse elsewhere")
+    query = "SELECT count(*), round(sum(amount) * 100), count(nullif(refunded_at::text, '')) FROM {}"
+    expected = [float(it) for it in shell.psql(query.format("payment")).split("|")]
+    for name in "payment.csv", "payment.jsonl":
+        [result] = duckdb.sql(query.format(f"'{shell.directory / name}'")).fetchall()
+        ensure_equal(f"DuckDB on {name}", expected, list(result))
+    query = query.replace("::text", "").format("payment")
+    for arguments in ["shop.db"], [":memory:", ".import --csv payment.csv payment"]:
+        result = shell.run("sqlite3", *arguments, query)
+        ensure_equal(f"sqlite3 {arguments}", expected, [float(it) for it in result.split("|")])
+    names = duckdb.sql(f"SELECT name FROM '{shell.directory}/customer.csv' WHERE customer_id = 202")
+    ensure_equal("the text", 'a,"b"\\ \r\n\\.\né', names.fetchall()[0][0])
+    ensure("exists" in shell.hearth("sql", "--save", "shop.db", status=1), "a file was replaced")
+
+
+def lookups(shell):
+    """rows are found by plain keys and indexed values, and refused rows are reported"""
+    [row] = shell.rows("table", "get", "customer", "201")
+    ensure_equal("the balance", "12345678901234567890.123456789012345678900", row["balance"])
+    ensure_equal("a warehouse", 50, len(shell.rows("table", "list", "stock", "Oslo")))
+    ensure_equal("several pages", 2502, len(shell.rows("table", "list", "payment")))
+    for index in "payment/:by:customer_id,paid_at::time", "customer/:unique:name":
+        shell.hearth("index", "create", index)
+    wait_until("the indexes", lambda: "building" not in shell.hearth("index", "list"))
+    for arguments, condition in [
+        (["customer_id=15"], "customer_id = 15"),
+        (["customer_id=15", "paid_at", "--start=2026-06-01T02:00:00+02:00"],
+         "customer_id = 15 AND paid_at >= '2026-06-01 00:00Z'"),
+        (["customer_id", "--end=100"], "customer_id < 100"),
+    ]:
+        query = f"SELECT payment_id FROM payment WHERE {condition} ORDER BY customer_id, paid_at"
+        found = [row["payment_id"] for row in shell.rows("table", "find", "payment", *arguments)]
+        ensure_equal(condition, list(map(int, shell.psql(query).split())), found)
+
+    names = "Customer 1", "new", "Customer 2", 1.5
+    lines = (json.dumps({"customer_id": 301 + at, "name": name}) for at, name in enumerate(names))
+    error = shell.hearth("table", "import", "customer", "--primary-key=customer_id", "--overwrite",
+                         stdin="\n".join(lines), status=1)
+    ensure_equal(error, ["1", "3", "4"], re.findall(r"line (\d):", error))
+    ensure_equal("the valid row", 1, len(shell.rows("table", "find", "customer", "name=new")))
+
+
+def snapshots(shell):
+    """a query reads one revision of all tables, now, in the past, and from a backup"""
+    for table in "debit", "credit":
+        rows = "".join(f'{{"id":{number},"amount":0}}\n' for number in range(1500))
+        shell.hearth("table", "import", table, "--primary-key=id", stdin=rows)
+    is_done = threading.Event()
+
+    def transfer(amount):
+        keys = f"debit/{0:020}", f"debit/{1499:020}", f"credit/{1499:020}"
+        puts = [{"op": "put", "key": key, "text": json.dumps({"amount": amount * factor})}
+                for key, factor in zip(keys, (1, 1, 2))]
+        return shell.request("POST", "/v1/txn", json={"then": puts}).json()["revision"]
+
+    def keep_writing():
+        for amount in range(2, 10**6):
+            transfer(amount)
+            shell.request("PUT", "/age", json={"name": "writer", "age": 1})
+            if is_done.is_set():
+                return
+
+    first_revision = transfer(1)
+    query = "SELECT (SELECT sum(amount) FROM debit) AS debit, (SELECT sum(amount) FROM credit) AS credit"
+    with_ages = f"{query}, (SELECT count(*) FROM ages WHERE name = 'writer') AS ages"
+    writer = threading.Thread(target=keep_writing)
+    writer.start()
+    try:
+        for _ in range(3):
+            [sums] = shell.rows("sql", with_ages)
+            ensure(sums["debit"] == sums["credit"], f"a torn read: {sums}")
+            ensure(sums["debit"] // 2 - sums["ages"] in (1, 2), f"the ages are of another time: {sums}")
+    finally:
+        is_done.set()
+        writer.join()
+    past = shell.rows("sql", "--revision", first_revision, query)
+    ensure_equal("the past", [{"debit": 2, "credit": 2}], past)
+    # A time includes only the changes up to a second before it.
+    wait_until("--at", lambda: shell.rows("sql", "--at=now", query) == shell.rows("sql", query))
+
+    everything = f"{with_ages}; SELECT * FROM ages; SELECT * FROM kv WHERE key LIKE 'own/%'; SELECT * FROM stock"
+    shell.hearth("backup", "save", "shop.backup")
+    from_backup = shell.rows("sql", "--endpoints=127.0.0.1:1", "--backup=shop.backup", everything)
+    ensure_equal("the backup", shell.rows("sql", everything), from_backup)
+    export = "table", "export", "customer"
+    ensure_equal("its export", shell.hearth(*export), shell.hearth(*export, "--backup=shop.backup"))
+
+
+def prompt(shell):
+    """the prompt takes several lines, survives errors and Ctrl-C, and keeps its snapshot until .refresh"""
+    terminal, device = pty.openpty()
+    environment = shell.environment | {"TERM": "xterm"}
+    process = subprocess.Popen(
+        ["hearth", "sql"], stdin=device, stdout=device, stderr=device, env=environment
+    )
+    os.close(device)
+
+    def enter(line, expected, end=r"hearth@\d+> "):
+        os.write(terminal, line.encode())
+        output = ""
+        while not re.search(f"{expected}.*{end}", output, re.DOTALL):
+            ensure(select.select([terminal], [], [], TIMEOUT_SECONDS)[0], f"no {expected} in {output!r}")
+            output += os.read(terminal, 4096).decode(errors="replace")
+
+    try:
+        count = "SELECT count(*) + 7000\nFROM debit; -- two lines at once\n"
+        enter("", "refresh")
+        enter("DROP TABLE credit;\n", "read-only")
+        shell.hearth("kv", "delete", f"debit/{7:020}")
+        for line, expected in (count, "8500"), (".refresh\n", r"refresh\W"), (count, "8499"):
+            enter(line, expected)
+        endless = "WITH RECURSIVE n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT count(*) FROM n;\n"
+        enter(endless, "running the query", "")
+        process.send_signal(signal.SIGINT)
+        enter("", "interrupted")
+        enter(count, "8499")
+        os.write(terminal, b"\x04")
+        ensure_equal("the exit code", 0, process.wait(TIMEOUT_SECONDS))
+    finally:
+        process.kill()
+        os.close(terminal)
+
+
+def check(sandbox, cluster):
+    shell = Shell(sandbox, cluster)
+    for test in round_trip, reports, other_readers, lookups, snapshots, prompt:
+        test(shell)
+        sandbox.passed(test.__doc__)
