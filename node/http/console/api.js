@@ -8,6 +8,9 @@ const TIMEOUT_MS = 20_000;
 /** Maximum length of a plain-text error that is shown. */
 const REASON_LENGTH_MAX = 500;
 const AUTHORIZATION_ITEM = 'hearth-authorization';
+/** The routes that have the parameter `consistency`, and those that always need a leader. */
+const LOCAL_PATHS = /^\/(age|v1\/(kv|tables|indexes))/;
+const LEADER_PATHS = /^\/v1\/(history|locks|sessions)/;
 
 /** Returns the value of the Authorization header, which is empty before a login. */
 export const getAuthorization = () => sessionStorage.getItem(AUTHORIZATION_ITEM) ?? '';
@@ -34,7 +37,7 @@ export class ApiError extends Error {
  */
 export async function request(
   path,
-  { authorization = getAuthorization(), headers = {}, timeoutMs = TIMEOUT_MS, ...options } = {},
+  { authorization = getAuthorization(), headers = {}, timeoutMs = TIMEOUT_MS, signal, ...options } = {},
 ) {
   let response, text;
   try {
@@ -44,7 +47,7 @@ export async function request(
       cache: 'no-store',
       // A redirect to a proxy's login page must not pass for a successful write.
       redirect: 'error',
-      signal: AbortSignal.timeout(timeoutMs),
+      signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
     });
     text = await response.text();
   } catch {
@@ -59,16 +62,49 @@ export async function request(
   throw new ApiError(message, response.status, problem);
 }
 
-/** Encodes parameters, without those that are null or undefined. Slashes stay readable. */
+/**
+ * Encodes parameters, without those that are null or undefined. An array repeats its parameter.
+ * Slashes stay readable.
+ */
 export function encodeQuery(parameters) {
-  const present = Object.entries(parameters).filter(([, value]) => (value ?? null) !== null);
-  const query = String(new URLSearchParams(present)).replaceAll('%2F', '/');
+  const pairs = Object.entries(parameters).flatMap(([name, values]) =>
+    [values ?? []].flat().map(value => [name, value]),
+  );
+  const query = String(new URLSearchParams(pairs)).replaceAll('%2F', '/');
   return query && `?${query}`;
+}
+
+/** Whether reads use the node's own copy, and a controller that is aborted when that changes. */
+let readMode = { isLocal: false, controller: new AbortController() };
+
+/** Without a leader, a linearizable read would only wait. Pending reads start again. */
+export function setLocalReads(isLocal) {
+  if (isLocal === readMode.isLocal) return;
+  const { controller } = readMode;
+  readMode = { isLocal, controller: new AbortController() };
+  controller.abort();
+}
+
+/** Returns the body of a GET. */
+export async function getText(path, parameters = {}, options = {}) {
+  const needsLeader = LEADER_PATHS.test(path) || parameters.at;
+  if (!needsLeader && !LOCAL_PATHS.test(path))
+    return (await request(path + encodeQuery(parameters), options)).text;
+  for (;;) {
+    const { isLocal, controller } = readMode;
+    if (isLocal && needsLeader) throw new ApiError('This is unavailable without a leader.', 400);
+    const query = encodeQuery({ ...parameters, consistency: isLocal ? 'local' : null });
+    try {
+      return (await request(path + query, { ...options, signal: controller.signal })).text;
+    } catch (error) {
+      if (!controller.signal.aborted) throw error;
+    }
+  }
 }
 
 /** Reads JSON. Session IDs become strings, because etcd clients choose IDs above 2^53. */
 export async function getJson(path, parameters = {}, options = {}) {
-  const { text } = await request(path + encodeQuery(parameters), options);
+  const text = await getText(path, parameters, options);
   return JSON.parse(text.replace(/"(session|next)":(\d+)/g, '"$1":"$2"'));
 }
 

@@ -35,10 +35,14 @@ async function readChanges(key, before) {
   }
 }
 
-async function renderValues(key, { revision, event, version }, oldest) {
+/** Returns the key before and after a change. Each is null if it did not exist, or is not retained. */
+async function readVersions(key, { revision, event, version }, oldest) {
   const read = revision => readKey(key, { values: true, revision });
   const previous = version !== 1 && revision > oldest ? await read(revision - 1) : null;
-  const item = event === 'put' ? await read(Math.max(revision, oldest)) : null;
+  return [previous, event === 'put' ? await read(Math.max(revision, oldest)) : null];
+}
+
+function renderValues(key, [previous, item], { version }) {
   const download = (label, { bytes }) => row(downloadButton(key, () => bytes, label));
   const note = !previous && version !== 1 && el('p', {}, 'The previous value is not retained.');
   if (!item && !previous) return note;
@@ -55,7 +59,7 @@ async function renderValues(key, { revision, event, version }, oldest) {
   ];
 }
 
-function renderEntry(key, change, oldest) {
+function renderEntry(key, change, oldest, render) {
   const { revision, event, version, time } = change;
   const verb = version === 1 ? 'Created' : (EVENTS[event] ?? event);
   const title = el('b', { className: event === 'put' ? '' : 'bad' }, verb);
@@ -63,13 +67,16 @@ function renderEntry(key, change, oldest) {
   summary.append(span('muted', formatTime(time)));
   const values = el('div', {}, 'Loading…');
   const failure = error => span('bad', `Cannot read this version: ${error.message}`);
-  const ontoggle = async ({ target }) =>
-    target.open && update(values, await renderValues(key, change, oldest).catch(failure));
+  const load = async () => render(key, await readVersions(key, change, oldest), change);
+  const ontoggle = async ({ target }) => target.open && update(values, await load().catch(failure));
   return el('details', { ontoggle }, summary, values);
 }
 
-/** Returns an element that loads the history, also of a key that no longer exists. */
-export function renderHistory(key) {
+/**
+ * Returns an element that loads the history, also of a key that no longer exists. `render` shows the
+ * versions before and after a change. The first `openCount` changes are expanded.
+ */
+export function renderHistory(key, render = renderValues, openCount = 1) {
   const heading = el('h3', { tabIndex: -1 }, 'History');
   const [entries, footer] = [el('div'), el('p', { className: 'muted' })];
 
@@ -78,8 +85,8 @@ export function renderHistory(key) {
     update(footer, 'Loading…');
     try {
       const { items, next, oldest_revision: oldest } = await readChanges(key, before);
-      entries.replaceChildren(...items.map(change => renderEntry(key, change, oldest)));
-      if (items.length > 0) entries.firstChild.open = true;
+      entries.replaceChildren(...items.map(change => renderEntry(key, change, oldest, render)));
+      for (const entry of [...entries.children].slice(0, openCount)) entry.open = true;
       const end = [
         items.length === 0 && 'No changes. ',
         oldest > 1 && `The oldest retained revision is ${oldest}.`,

@@ -9,7 +9,7 @@
 // - `showSamples()` is called after each sample of the metrics.
 
 import { agesView } from './ages.js';
-import { getAuthorization, getJson, setCredentials } from './api.js';
+import { getAuthorization, getJson, setCredentials, setLocalReads } from './api.js';
 import { backfillsView } from './backfills.js';
 import { update } from './dom.js';
 import { indexesView } from './indexes.js';
@@ -21,9 +21,11 @@ import { confirmDiscard, findWarning, poll, refreshNow, setOtherNodes } from './
 import { queuesView } from './queues.js';
 import { runbookView } from './runbook.js';
 import { STATUS_TIMEOUT_MS, takeSample } from './samples.js';
+import { tablesView } from './tables.js';
 
 const VIEWS = {
   members: membersView,
+  tables: tablesView,
   keys: keysView,
   indexes: indexesView,
   backfills: backfillsView,
@@ -34,6 +36,8 @@ const VIEWS = {
   runbook: runbookView,
 };
 
+const VIEWS_WITH_LOCAL_DATA = ['tables', 'keys', 'indexes', 'queues', 'ages'];
+
 // Only hearthd has the age lists and the compute endpoints.
 fetch('/age', { method: 'OPTIONS' }).then(
   response => response.status === 404 && document.querySelector('a[href="#ages"]').remove(),
@@ -41,6 +45,7 @@ fetch('/age', { method: 'OPTIONS' }).then(
 );
 
 const leaderStatus = document.getElementById('leader');
+const localNotice = document.getElementById('local-reads');
 let current = null;
 /** The index of the shown entry in the browser's history, for undoing a declined navigation. */
 let position = history.state ?? 0;
@@ -87,7 +92,7 @@ addEventListener('popstate', () => {
 addEventListener('keydown', event => {
   if (event.key !== '/' || event.target.matches('input, textarea, select')) return;
   event.preventDefault();
-  if (current.name !== 'keys') location.hash = '#keys';
+  if (!['keys', 'tables'].includes(current.name)) location.hash = '#keys';
   document.querySelector('input[type=search]')?.focus();
 });
 
@@ -126,6 +131,9 @@ poll(new AbortController().signal, async () => {
   setOtherNodes(nodes.some(isOwn) ? nodes.filter(node => !isOwn(node)) : []);
   const leader = findLeader(cluster);
   update(leaderStatus, !cluster.removed && (leader ? `Leader: ${leader.name}` : 'No leader'));
+  const isLocal = !leader && !cluster.removed;
+  setLocalReads(isLocal);
+  localNotice.hidden = !isLocal || !VIEWS_WITH_LOCAL_DATA.includes(current.name);
   current.showCluster?.(cluster);
   await takeSample(cluster);
   current.showSamples?.();

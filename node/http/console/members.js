@@ -9,6 +9,9 @@ import { formatAge, formatBytes, formatCount, formatNumber, formatTime } from '.
 import { renderDataStats, renderWarnings, stat } from './overview.js';
 import { samples } from './samples.js';
 
+const HEADINGS = [
+  'Member', 'State', 'Lag', 'Keys', 'Disk free', 'Application', 'Hearth', 'Client address',
+];
 const UNKNOWN = 'The state of the cluster is unknown.';
 const STATE_FAULTS = {
   unreachable: 'is unreachable',
@@ -109,6 +112,7 @@ function memberRow(member, leader) {
     formatNumber(member.lag),
     formatNumber(member.keys),
     span(member.disk_low ? 'warn' : '', formatBytes(member.disk_free_bytes)),
+    [member.application, member.application_version].filter(Boolean).join(' '),
     member.version,
     member.http,
   ];
@@ -123,8 +127,7 @@ function describeMissing({ requestRate, missing, error }) {
 
 export function membersView() {
   const [verdict, stats] = [el('p', { className: 'verdict' }), el('div', { className: 'stats' })];
-  const headings = ['Member', 'State', 'Lag', 'Keys', 'Disk free', 'Version', 'Client address'];
-  const table = createTable('Members', headings, 'No members.');
+  const table = createTable('Members', HEADINGS, 'No members.');
   const [charts, note] = [el('div', { className: 'charts' }), el('p', { className: 'warn' })];
   const [warnings, content] = [el('div'), el('div', {}, 'Loading…')];
   const known = [warnings, stats, table.element, charts, note];

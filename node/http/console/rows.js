@@ -7,6 +7,7 @@ import { escapeInvisible } from './format.js';
 export const PAGE_BYTES_MAX = 1024 * 1024;
 export const FIELDS_MAX = 12;
 const CELL_LENGTH_MAX = 600;
+const STRING_OR_PUNCTUATION = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]/g;
 
 /** Returns the fields of a JSON object as a Map of texts, which is empty for any other value. */
 export function parseRow(text = '') {
@@ -22,6 +23,48 @@ export function parseRow(text = '') {
     return new Map();
   }
 }
+
+/**
+ * Splits a valid JSON object or array into `[name, json]` pairs, without changing their text. Parsing
+ * would round numbers.
+ */
+export function splitJson(text) {
+  const parts = [];
+  let [depth, start, name] = [0, 0, null];
+  for (const { 0: token, index } of text.matchAll(STRING_OR_PUNCTUATION)) {
+    if (token === '{' || token === '[') {
+      if (depth++ === 0) start = index + 1;
+    } else if (depth === 1 && token.length === 1) {
+      const part = text.slice(start, index).trim();
+      if (token === ':') name = JSON.parse(part);
+      else if (part) parts.push([name, part]);
+      start = index + 1;
+    }
+    if (token === '}' || token === ']') depth--;
+  }
+  return parts;
+}
+
+/**
+ * Returns the JSON of each column of a row. Anything but an object is the column `value`. Without a
+ * `text`, that column says so.
+ */
+export function splitRow(text) {
+  if (typeof text !== 'string') return new Map([['value', '"(not JSON)"']]);
+  try {
+    JSON.parse(text);
+  } catch {
+    return new Map([['value', JSON.stringify(text)]]);
+  }
+  return new Map(/^\s*\{/.test(text) ? splitJson(text) : [['value', text.trim()]]);
+}
+
+/** Returns a string without its quotes, and any other JSON as it is. */
+export const unquote = json => (json.startsWith('"') ? JSON.parse(json) : json);
+
+/** Returns a class for the type of a JSON value. */
+export const typeClass = json =>
+  /^[-\d]/.test(json) ? 'number' : /^[tf]/.test(json) ? 'boolean' : json === 'null' ? 'null' : '';
 
 /** Returns the names of all fields, or none unless most of the rows have a field in common. */
 export function findFields(rows) {

@@ -50,6 +50,26 @@ def add_application_data(node):
         node.call("PUT", f"/v1/indexes/users/:{index}")
 
 
+def add_tables(node):
+    def put_rows(table, key_columns, rows):
+        entry = {"key": ["integer"] * len(key_columns), "key_columns": key_columns, "columns": []}
+        node.put(f"hearth/tables/{table}/", json.dumps(entry))
+        for name, row in rows:
+            node.put(f"{table}/" + "#".join(f"{part:020}" for part in name), json.dumps(row))
+
+    for index in "payments/:by:customer_id,paid_at::time", "payments/:by:amount::number":
+        node.call("PUT", f"/v1/indexes/{index}")
+    put_rows("film-actors", ["film_id", "actor_id"], [((n // 3, n), {"lead": n % 3 == 0}) for n in range(3, 40)])
+    payments = [((n,), {
+        "customer_id": 11 + n * 7 % 9, "amount": n * 37 % 120 + 0.99, "method": ["card", "sepa"][n % 3 // 2],
+        "paid_at": f"2026-11-{1 + n // 8:02}T{n * 5 % 24:02}:{n * 13 % 60:02}:00Z", "refunded": n % 11 == 0,
+        "coupon": "AUTUMN" if n % 4 == 0 else None, "items": [{"film": n % 13, "days": 3}],
+    }) for n in range(1, 200)]
+    name, row = payments[3]
+    changes = [(name, row | {"amount": 12.5}), (name, row | {"amount": 0, "refunded": True})]
+    put_rows("payments", ["id"], payments + changes)
+
+
 def send_traffic(node, page):
     """Fills the charts with a varying load."""
     while (seconds := page.run("() => performance.now()") / 1000) < CHART_SECONDS:
@@ -82,6 +102,14 @@ def save(sandbox, browser, directory):
     page.shows(" ago", ".stats")
     capture("members", "requests/s in the cluster", 660)
     add_application_data(node)
+    add_tables(node)
+    page.go("tables", table="payments/")
+    capture("tables", "50 of 199 rows", 640)
+    page.click("4")
+    page.click("Restore…")
+    capture("table-row", "Restore this row", 900)
+    page.go("tables", table="payments/", index="payments/:by:customer_id,paid_at::time", equal=15)
+    capture("table-lookup", "The index omits", 560)
     page.click("Runbook")
     capture("runbook", "quorum", 1100)
     page.go("keys", prefix="users/")
@@ -146,5 +174,9 @@ def save(sandbox, browser, directory):
     capture("member-down", "latency exclude n0", 800)
     cluster.kill(2)
     capture("quorum-lost", "The quorum is lost", 800)
+    page.go("tables", table="film-actors/")
+    page.shows("37 rows")
+    capture("local-data", "local data", 560)
+    page.click("Members")
     cluster.kill(1)
     capture("cluster-down", "is unknown", 300)

@@ -39,21 +39,25 @@ const FILES: &[(&str, &str)] = embed![
     "editor.js",
     "folder.js",
     "format.js",
+    "grid.js",
     "history.js",
     "indexes.js",
     "keys.js",
     "kv.js",
     "locks.js",
     "logs.js",
+    "lookup.js",
     "main.js",
     "members.js",
     "names.js",
     "overview.js",
     "page.js",
     "queues.js",
+    "row-panel.js",
     "rows.js",
     "runbook.js",
     "samples.js",
+    "tables.js",
     "value.js",
     "writer.js",
 ];
@@ -72,8 +76,8 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, keys, indexes, backfills, queues, age lists, locks, sessions and logs.
-/// It loads no external resources.
+/// A page that shows members, tables, keys, indexes, backfills, queues, age lists, locks, sessions and
+/// logs. It loads no external resources.
 #[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(
