@@ -181,11 +181,13 @@ def check_head_and_options(api):
     session = api.session_open(ttl="1h").session
     api.kv_put("it", body=api.file(b""))
     api.election_stand("it", body=api.file(b""), session=session)
+    api.kv_put("hearth/tables/it", body=api.file(b'{"key":["string"],"columns":[]}'))
     for name, operation in api.operations.items():
         if name.startswith("options") or name.endswith("_head"):
             parameters = [it["name"] for it in operation["parameters"] if it["in"] == "path"]
             values = [{"id": session, "file": "main.js"}.get(it, "it") for it in parameters]
             getattr(api, name)(*values)
+    api.kv_delete("hearth/tables/it")
 
 
 def check_membership(api):

@@ -26,7 +26,7 @@ BODIES = {
     "/v1/tokens": {"name": "mine", "role": "admin"},
 }
 PARAMETERS = {
-    "{index}": "a:by:b",
+    "{index}": "a:by:b", "{table}": "a",
     "{key}": "secret", "{name}": "Ada", "{member}": "n1", "{token}": "mine", "{id}": "1",
     "{file}": "main.js",
 }

@@ -47,6 +47,10 @@ def grid(node, page):
     page.type("[name=start]", "10")
     page.press("Enter")
     shows_rows(page, rows[2])
+    page.resize(360, 640)
+    overflow = "() => document.documentElement.scrollWidth - document.documentElement.clientWidth"
+    ensure_equal("the overflow on a phone", 0, page.run(overflow))
+    page.resize(1180, 720)
 
 
 def paging(node, page):

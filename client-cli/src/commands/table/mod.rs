@@ -1,7 +1,7 @@
 //! `hearth table`: rows by their plain keys and indexed values, and a way in and out.
 //!
-//! These commands and `hearth sql` share three steps: a [`snapshot`] supplies stored keys, [`flat`] turns
-//! them into [`rows`] of cells, and a [`printer`] writes those.
+//! These commands and `hearth sql` share three steps: a `snapshot` supplies stored keys, `flat` turns
+//! them into `rows` of cells, and a `printer` writes those.
 
 mod export;
 mod find;
