@@ -181,7 +181,9 @@ impl OpenApiDocument {
                 .filter(|number| number.to_string() == text || text.starts_with('0'));
             return plain.map(|number| json!(number.to_string().parse::<f64>().unwrap()));
         }
-        if has_type("boolean") {
+        if has_type("array") {
+            Some(json!([self.parse_parameter(&schema["items"], text)?]))
+        } else if has_type("boolean") {
             text.parse::<bool>().ok().map(Value::from)
         } else {
             Some(text.into())

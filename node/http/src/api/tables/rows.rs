@@ -61,7 +61,10 @@ pub(crate) struct RowQuery {
     start: Option<String>,
     /// Selects the rows whose next part or field is less than this, and is not null.
     end: Option<String>,
-    /// The previous page's `next`.
+    /// The previous page's `next`, which is URL-safe Base64.
+    #[param(
+        pattern = "^([A-Za-z0-9_-]{4})*([A-Za-z0-9_-][AQgw]|[A-Za-z0-9_-]{2}[AEIMQUYcgkosw048])?$"
+    )]
     after: Option<String>,
     /// Maximum number of rows to return. A page also ends once it exceeds 4 MiB.
     #[param(minimum = 1, maximum = 1000, default = 100)]
