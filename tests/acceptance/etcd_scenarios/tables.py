@@ -235,8 +235,8 @@ def prompt(shell):
         shell.hearth("kv", "delete", f"debit/{7:020}")
         for line, expected in (count, "8500"), (".refresh\n", r"refresh\W"), (count, "8499"):
             enter(line, expected)
-        endless = "WITH RECURSIVE n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT count(*) FROM n;\n"
-        enter(endless, "running the query", "")
+        endless = "WITH RECURSIVE n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT 6000 + 1 FROM n;\n"
+        enter(endless, "6001", "")
         process.send_signal(signal.SIGINT)
         enter("", "interrupted")
         enter(count, "8499")
