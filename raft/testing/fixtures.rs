@@ -52,7 +52,7 @@ pub(crate) fn apply_at(
     command: Command,
 ) -> CommittedWrite {
     let (log_id, command) = (LogId::new_term_index(1, index), command.with_clock(clock_ms));
-    let outcome = state.apply_command(log_id, &command, &mut Changes::default());
+    let outcome = state.apply_command(log_id, command.decode().unwrap(), &mut Changes::default());
     outcome.unwrap()
 }
 
@@ -91,7 +91,7 @@ pub(crate) fn try_apply(state: &mut State, command: &Command) -> io::Result<Vec<
 pub(crate) fn changes_of(state: &mut State, command: &Command) -> io::Result<Changes> {
     let log_id = LogId::new_term_index(1, state.applied_index() + 1);
     let mut changes = Changes::default();
-    state.apply_command(log_id, command, &mut changes)?;
+    state.apply_command(log_id, command.decode()?, &mut changes)?;
     Ok(changes)
 }
 

@@ -29,8 +29,12 @@ impl IndexDefinition {
     /// # Errors
     /// Returns a message that names the index and the rule that it breaks.
     pub fn new(prefix: &str, fields: &[&str], is_unique: bool) -> Result<Self, String> {
-        let start = format!("{prefix}:{}:", if is_unique { "unique" } else { "by" });
-        let (fields_start, name) = (start.len(), start + &fields.join(","));
+        let kind = if is_unique { ":unique:" } else { ":by:" };
+        let fields_start = prefix.len() + kind.len();
+        // Every query builds its definition, so the name is allocated only once.
+        let fields_bytes: usize = fields.iter().map(|field| field.len() + 1).sum();
+        let mut name = String::with_capacity(fields_start + fields_bytes) + prefix + kind;
+        name.extend(fields.iter().flat_map(|field| [",", field]).skip(1));
         let reason = if name.len() > NAME_BYTES_MAX {
             let bytes = name.len();
             return Err(format!("index name: {bytes} bytes; the limit is {NAME_BYTES_MAX}"));

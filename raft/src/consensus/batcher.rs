@@ -362,10 +362,12 @@ impl BatchTask {
         // A leader that has just started must first determine the cluster clock.
         let (clock_ms, now) = (self.clock.now_ms(), Instant::now());
         let (mut commands, mut callers) = (Vec::with_capacity(count), Vec::with_capacity(count));
+        let mut decoded = Vec::with_capacity(count);
         for mut proposal in proposals {
             if clock_ms.is_some() && now < proposal.caller.deadline {
                 proposal.caller.mark_proposed();
                 commands.push(proposal.command);
+                decoded.push(proposal.decoded);
                 callers.push(proposal.caller);
             } else {
                 self.shared.fail(&mut proposal.caller, ProposeError::NotLeader(None));
@@ -374,7 +376,8 @@ impl BatchTask {
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
             return self.shared.queue.lock().finish_batch(count, memory_bytes);
         };
-        let batch = CommandBatch::stamped(&commands, clock_ms, self.capacity.data_bytes_max());
+        let batch =
+            CommandBatch::stamped(&commands, decoded, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
         let started = self.shared.queue.lock().pipeline.start(self.in_flight.len());
@@ -480,6 +483,7 @@ mod tests {
         for _ in 0..count {
             queue.push(Proposal {
                 command: command.clone(),
+                decoded: command.decode().unwrap(),
                 cost: WriteCost::default(),
                 caller: Caller::new(Recipient::Peer(Box::new(drop)), now, now, None),
             });

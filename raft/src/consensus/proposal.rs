@@ -1,7 +1,7 @@
 //! Tracks a command from submission until its result is delivered.
 
 use hearthdb_monitoring::traces::Span;
-use hearthdb_state::command::Command;
+use hearthdb_state::command::{Command, DecodedCommand};
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -11,6 +11,7 @@ use crate::consensus::write_cost::WriteCost;
 /// A validated command that is waiting to be proposed.
 pub(crate) struct Proposal {
     pub(crate) command: Command,
+    pub(crate) decoded: DecodedCommand,
     pub(crate) cost: WriteCost,
     pub(crate) caller: Caller,
 }

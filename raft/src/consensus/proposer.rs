@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use hearthdb_monitoring::traces::{self, Span, TraceContext, Tracer};
-use hearthdb_state::command::Command;
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::command::op::Op;
+use hearthdb_state::command::{Command, DecodedCommand};
 use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::jobs::Bookkeeping;
@@ -143,15 +143,16 @@ impl Proposer {
     }
 
     fn enqueue(&self, command: Command, mut caller: Caller) {
-        let admitted = self.validate(&command).and_then(|op| {
-            self.check_capacity(&command, &op)?;
-            Ok(WriteCost {
-                memory_bytes: self.check_memory(&command, &op)?,
-                change_bytes: write_cost::change_bytes(&op, &self.state),
-            })
+        let admitted = self.validate(&command).and_then(|decoded| {
+            self.check_capacity(&command, &decoded)?;
+            let memory_bytes = self.check_memory(&decoded)?;
+            let change_bytes = write_cost::change_bytes(&decoded.op, &self.state);
+            Ok((decoded, WriteCost { memory_bytes, change_bytes }))
         });
         match admitted {
-            Ok(cost) => self.propose_if_readable(Proposal { command, cost, caller }),
+            Ok((decoded, cost)) => {
+                self.propose_if_readable(Proposal { command, decoded, cost, caller });
+            }
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
                 caller.respond(Err(error));
@@ -162,7 +163,7 @@ impl Proposer {
     /// Proposes a command once the stored values that decide it have been read. If one of them were
     /// lost, no member could apply the entry, or any later one.
     fn propose_if_readable(&self, mut proposal: Proposal) {
-        let records = self.state.deciding_values(&proposal.command);
+        let records = self.state.deciding_values(&proposal.decoded);
         if records.iter().all(|record| record.try_read().is_some()) {
             return self.batcher.propose(proposal);
         }
@@ -186,9 +187,9 @@ impl Proposer {
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member
-    /// permanently. Returns the operation of any other.
-    fn validate(&self, command: &Command) -> Result<Op, ProposeError> {
-        let (required, op) = command.check()?;
+    /// permanently. Returns the contents of any other.
+    fn validate(&self, command: &Command) -> Result<DecodedCommand, ProposeError> {
+        let (required, decoded) = command.check()?;
         if required > self.state.feature_level() {
             let membership = latest_membership(&self.raft);
             let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
@@ -204,14 +205,15 @@ impl Proposer {
                 return Err(InvalidCommand::new("operation", reason).into());
             }
         }
-        Ok(op)
+        Ok(decoded)
     }
 
     /// Rejects a command that would exceed the memory quota, together with those that are not
     /// applied yet. Returns the memory to reserve for any other, in bytes.
     ///
     /// Only the leader enforces this quota, because it differs between machines and versions.
-    fn check_memory(&self, command: &Command, op: &Op) -> Result<u64, ProposeError> {
+    fn check_memory(&self, command: &DecodedCommand) -> Result<u64, ProposeError> {
+        let op = &command.op;
         let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), None);
         if growth_max == 0 {
             return Ok(0);
@@ -230,7 +232,7 @@ impl Proposer {
         if is_retry(command, &view) {
             return Ok(0);
         }
-        let quota = bookkeeping(command, op, &view)
+        let quota = bookkeeping(command, &view)
             .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
         match memory_growth::growth_bytes(op, &view.indexes, Some(&view)) {
             growth if growth <= quota.saturating_sub(used + excess + reserved) => Ok(growth),
@@ -247,7 +249,11 @@ impl Proposer {
     ///   until half of the disk reserve is used. The [`Bookkeeping`] of jobs has higher limits.
     ///
     /// The quota check only avoids useless log entries. The state machine enforces the quota.
-    fn check_capacity(&self, command: &Command, op: &Op) -> Result<(), ProposeError> {
+    fn check_capacity(
+        &self,
+        command: &Command,
+        decoded: &DecodedCommand,
+    ) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
         if self.stall_detector.is_stalled()
             || self.state.is_discarded()
@@ -264,12 +270,13 @@ impl Proposer {
             return Ok(());
         }
         let view = self.state.view();
+        let op = &decoded.op;
         let (growth, writes_value) = match op {
-            _ if is_retry(command, &view) => (0, false),
+            _ if is_retry(decoded, &view) => (0, false),
             Op::Compact { .. } => return Ok(()),
             _ => (view.growth_bytes(op), view.writes_value(op)),
         };
-        let bookkeeping = bookkeeping(command, op, &view);
+        let bookkeeping = bookkeeping(decoded, &view);
         if let Some(disk) = shortage
             && match bookkeeping {
                 Some(kind) => kind == Bookkeeping::Failure && disk.is_critical(),
@@ -298,14 +305,11 @@ impl Proposer {
 }
 
 /// Returns whether `command` was already applied, so that it only returns the cached response.
-fn is_retry(command: &Command, state: &State) -> bool {
-    let Ok(Some(idempotency)) = command.idempotency() else {
-        return false;
-    };
-    state.cached_responses.contains_unexpired(&idempotency.key, state.clock_ms)
+fn is_retry(command: &DecodedCommand, state: &State) -> bool {
+    let is_cached = |key| state.cached_responses.contains_unexpired(key, state.clock_ms);
+    command.idempotency.as_ref().is_some_and(|idempotency| is_cached(&idempotency.key))
 }
 
-/// Classifies a command that has been validated.
-fn bookkeeping(command: &Command, op: &Op, state: &State) -> Option<Bookkeeping> {
-    state.bookkeeping(&command.context().ok()?.submitter, op)
+fn bookkeeping(command: &DecodedCommand, state: &State) -> Option<Bookkeeping> {
+    state.bookkeeping(&command.context.submitter, &command.op)
 }

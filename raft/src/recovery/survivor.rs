@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearthdb_state::command::Command;
+use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key};
 use hearthdb_state::command::op::{Op, Txn, TxnOp};
 use hearthdb_state::state::contents::State;
@@ -27,10 +27,9 @@ use hearthdb_storage::disk::data_dir::{DataDir, Identity, QUARANTINE_FILE, read_
 use hearthdb_storage::disk::staging_dir;
 use hearthdb_storage::log::lost_entries::LostEntries;
 use hearthdb_storage::quarantine;
-use openraft::EntryPayload;
 use openraft::storage::RaftLogStorage;
 
-use crate::consensus::state_machine::apply_entry;
+use crate::consensus::state_machine::{DecodedEntry, apply_entry};
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
 use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
@@ -197,13 +196,12 @@ impl Replay {
         // There are no watchers and no clients, so events and returned values are not needed.
         let mut changes = Changes::default();
         changes.reads.mode = ReadMode::Deferred;
-        if let EntryPayload::Normal(batch) = &entry.payload {
-            for command in batch.commands() {
-                if self.substitute(state, &command, &mut changes)
-                    && let Op::Txn(txn) = command.decode()?.op
-                {
-                    self.add_written_keys(state, &txn);
-                }
+        let entry = DecodedEntry::new(entry);
+        for command in entry.commands() {
+            if self.substitute(state, command, &mut changes)
+                && let Op::Txn(txn) = &command.op
+            {
+                self.add_written_keys(state, txn);
             }
         }
         apply_entry(state, entry, &mut changes).map(drop)
@@ -211,7 +209,12 @@ impl Replay {
 
     /// Provides zeros for the unreadable values that decide `command`. Returns whether it depends on
     /// any, including those that an earlier command has stored.
-    fn substitute(&mut self, state: &State, command: &Command, changes: &mut Changes) -> bool {
+    fn substitute(
+        &mut self,
+        state: &State,
+        command: &DecodedCommand,
+        changes: &mut Changes,
+    ) -> bool {
         let mut has_substitute = false;
         for record in state.deciding_values(&command.deciding_ranges()) {
             let (Some(key), Some(value)) = (record.stored_key(), record.stored_value()) else {
@@ -310,7 +313,7 @@ mod tests {
         let touch = txn_of([TxnOp::Set { key, value: None, session, return_previous: false }]);
         for op in [&touch, &touch, &put("t/duplicate", &row)] {
             let log_id = LogId::new_term_index(1, state.applied_index() + 1);
-            let payload = EntryPayload::Normal(plain(op).into());
+            let payload = openraft::EntryPayload::Normal(plain(op).into());
             replay.apply(&mut state, Entry { log_id, payload }).unwrap();
         }
         assert_eq!(state.get("t/lost").unwrap().version(), 3);

@@ -144,7 +144,16 @@ fn decode_record<'a, T: Deserialize<'a>>(
 
 /// Like [`encode`], but uses layout version 2.
 pub fn encode_v2<T: Serialize>(what: &'static str, record: &T) -> Result<Vec<u8>, CodecError> {
-    encode_record(&[], FORMAT_V2, options_v2(), record)
+    encode_v2_with_prefix(&[], what, record)
+}
+
+/// Like [`encode_with_prefix`], but uses layout version 2.
+pub fn encode_v2_with_prefix<T: Serialize>(
+    prefix: &[u8],
+    what: &'static str,
+    record: &T,
+) -> Result<Vec<u8>, CodecError> {
+    encode_record(prefix, FORMAT_V2, options_v2(), record)
         .map_err(|source| CodecError::Malformed { what, source })
 }
 

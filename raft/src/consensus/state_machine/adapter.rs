@@ -18,7 +18,9 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{OptionalSend, RaftSnapshotBuilder};
 
 use crate::consensus::snapshot_data::SnapshotData;
-use crate::consensus::state_machine::{StateHandle, StateMachine, entry_size};
+use crate::consensus::state_machine::{
+    DecodedEntry, PendingEntry, StateHandle, StateMachine, entry_size,
+};
 
 /// Number of commands after which a batch is applied and its replies are sent. This limits how long
 /// a read can be blocked.
@@ -30,7 +32,7 @@ type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 impl StateMachine {
     /// Applies and drains `batch`, in several steps if its changes are large.
-    async fn apply_all(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
+    async fn apply_all(&mut self, batch: &mut Vec<PendingEntry>) -> io::Result<()> {
         if !batch.is_empty() {
             self.apply_with_io(batch).await?;
         }
@@ -71,7 +73,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             }
             let size = entry_size(&entry.0);
             (commands, bytes) = (commands + size.0, bytes + size.1);
-            batch.push(entry);
+            batch.push((DecodedEntry::new(entry.0), entry.1));
             if commands >= BATCH_COMMANDS_MAX || bytes >= BATCH_BYTES_MAX {
                 self.apply_all(&mut batch).await?;
                 (commands, bytes) = (0, 0);

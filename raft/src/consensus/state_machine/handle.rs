@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
-use hearthdb_state::command::Command;
+use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::Indexes;
@@ -323,7 +323,7 @@ impl StateHandle {
     }
 
     /// Returns the records whose stored values may decide `command`, as of the last applied entry.
-    pub(crate) fn deciding_values(&self, command: &Command) -> Vec<PinnedRecord> {
+    pub(crate) fn deciding_values(&self, command: &DecodedCommand) -> Vec<PinnedRecord> {
         match &command.deciding_ranges()[..] {
             [] => Vec::new(),
             ranges => self.with_state(|state| state.deciding_values(ranges)),

@@ -11,6 +11,8 @@ mod values;
 use std::io;
 use std::sync::Arc;
 
+use hearthdb_state::codec::CodecError;
+use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::Changes;
@@ -24,7 +26,7 @@ use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::log::LogStore;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
-use openraft::storage::EntryResponder;
+use openraft::storage::ApplyResponder;
 
 pub(crate) use crate::consensus::state_machine::handle::StateHandle;
 use crate::consensus::state_machine::metrics::StateMetrics;
@@ -32,6 +34,30 @@ use crate::consensus::state_machine::metrics::StateMetrics;
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
 const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
+
+/// A log entry whose commands are decoded.
+pub(crate) struct DecodedEntry {
+    entry: Entry,
+    /// An error is raised only when the entry is applied, so that its predecessors still are.
+    commands: Result<Vec<DecodedCommand>, CodecError>,
+}
+
+impl DecodedEntry {
+    pub(crate) fn new(entry: Entry) -> Self {
+        let commands = match &entry.payload {
+            EntryPayload::Normal(batch) => batch.decode(),
+            EntryPayload::Blank | EntryPayload::Membership(_) => Ok(Vec::new()),
+        };
+        Self { entry, commands }
+    }
+
+    pub(crate) fn commands(&self) -> &[DecodedCommand] {
+        self.commands.as_deref().unwrap_or_default()
+    }
+}
+
+/// An entry to apply and, on the leader that has proposed it, the recipient of its results.
+type PendingEntry = (DecodedEntry, Option<ApplyResponder<TypeConfig>>);
 
 /// Applies committed entries, builds checkpoints and installs snapshots.
 pub struct StateMachine {
@@ -69,10 +95,7 @@ impl StateMachine {
 
     /// Calls [`StateMachine::apply_batch`], and does the disk I/O before and after it on other
     /// threads.
-    async fn apply_with_io(
-        &mut self,
-        batch: &mut Vec<EntryResponder<TypeConfig>>,
-    ) -> io::Result<()> {
+    async fn apply_with_io(&mut self, batch: &mut Vec<PendingEntry>) -> io::Result<()> {
         let deciding = values::deciding_values(&self.handle, batch);
         let directory = self.checkpoints.value_directory();
         self.changes.reads.prefetched = values::prefetch(&self.handle, directory, deciding).await?;
@@ -87,7 +110,7 @@ impl StateMachine {
     /// Applies and removes the entries of `batch` until their changes reach
     /// [`BATCH_CHANGE_BYTES_MAX`]. Sends their replies, and returns the unwritten part of the value
     /// log.
-    fn apply_batch(&mut self, batch: &mut Vec<EntryResponder<TypeConfig>>) -> io::Result<ValueLog> {
+    fn apply_batch(&mut self, batch: &mut Vec<PendingEntry>) -> io::Result<ValueLog> {
         let mut replies = Vec::with_capacity(batch.len());
         // Entries replayed at startup have no waiting client and were already counted when first
         // applied.
@@ -99,7 +122,8 @@ impl StateMachine {
             while state.history.log.end() < end_max
                 && let Some((entry, responder)) = entries.next()
             {
-                let ((commands, bytes), start) = (entry_size(&entry), state.history.log.end());
+                let ((commands, bytes), start) =
+                    (entry_size(&entry.entry), state.history.log.end());
                 let outcomes =
                     state.try_update(|state| apply_entry(state, entry, &mut self.changes))?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
@@ -154,10 +178,10 @@ fn entry_size(entry: &Entry) -> (usize, usize) {
 /// of its commands.
 ///
 /// # Errors
-/// See [`State::apply_command`].
+/// See [`State::apply_command`]. Also fails if a command could not be decoded.
 pub(crate) fn apply_entry(
     state: &mut State,
-    entry: Entry,
+    DecodedEntry { entry, commands }: DecodedEntry,
     changes: &mut Changes,
 ) -> io::Result<Vec<CommittedWrite>> {
     let Entry { log_id, payload } = entry;
@@ -166,8 +190,8 @@ pub(crate) fn apply_entry(
         EntryPayload::Normal(_) if state.is_discarded => state.apply_empty(log_id),
         EntryPayload::Normal(batch) => {
             outcomes.reserve_exact(batch.len());
-            for command in batch.commands() {
-                let outcome = state.apply_command(log_id, &command, changes)?;
+            for command in commands? {
+                let outcome = state.apply_command(log_id, command, changes)?;
                 changes.reads.finish_command(outcomes.len(), &outcome.reply);
                 outcomes.push(outcome);
             }

@@ -10,13 +10,10 @@ use bytes::Bytes;
 use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::state::value_reads::DeferredReply;
-use hearthdb_state::types::raft::TypeConfig;
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use hearthdb_state::value_log::ValueDirectory;
-use openraft::EntryPayload;
-use openraft::storage::EntryResponder;
 
-use crate::consensus::state_machine::StateHandle;
+use crate::consensus::state_machine::{PendingEntry, StateHandle};
 
 /// Maximum size of the values that are held for one batch. The others are left to the cache.
 const PREFETCHED_BYTES_MAX: usize = 32 << 20;
@@ -26,15 +23,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Returns the stored values that decide each command of `batch`, with the log index of its entry.
 pub(super) fn deciding_values(
     state: &StateHandle,
-    batch: &[EntryResponder<TypeConfig>],
+    batch: &[PendingEntry],
 ) -> Vec<(u64, Vec<PinnedRecord>)> {
     let mut all = Vec::new();
-    for (entry, _) in batch {
-        if let EntryPayload::Normal(commands) = &entry.payload {
-            let records = commands.commands().map(|it| state.deciding_values(&it));
-            let records = records.filter(|records| !records.is_empty());
-            all.extend(records.map(|records| (entry.log_id.index, records)));
-        }
+    for (decoded, _) in batch {
+        let records = decoded.commands().iter().map(|command| state.deciding_values(command));
+        let records = records.filter(|records| !records.is_empty());
+        all.extend(records.map(|records| (decoded.entry.log_id.index, records)));
     }
     all
 }

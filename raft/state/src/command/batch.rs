@@ -6,33 +6,49 @@
 //! Layout: one or more commands, each preceded by its length as a little-endian `u32`.
 
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::codec::CodecError;
-use crate::command::{CLOCK_RANGE, Command, QUOTA_RANGE};
+use crate::command::{CLOCK_RANGE, Command, DecodedCommand, QUOTA_RANGE};
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// One or more encoded commands in a single buffer. Cheap to clone.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone)]
 pub struct CommandBatch {
     /// Invariant: exactly `len` length-prefixed commands, each with a valid header.
     bytes: Bytes,
     len: usize,
+    /// On the leader, the commands as it has decoded them to validate them, until they are applied.
+    decoded: Option<Arc<Mutex<Option<Vec<DecodedCommand>>>>>,
 }
 
 impl CommandBatch {
     /// Stands for a batch that has not been read from the log yet. It is never stored or applied.
-    pub const UNREAD: Self = Self { bytes: Bytes::new(), len: 0 };
+    pub const UNREAD: Self = Self { bytes: Bytes::new(), len: 0, decoded: None };
 
     /// Copies `commands`, of which there must be at least one, into a batch. Sets the leader's
-    /// clock (milliseconds since the Unix epoch) and data quota in each copy.
-    pub fn stamped(commands: &[Command], clock_ms: u64, data_bytes_max: u64) -> Self {
-        Self::build(commands, |command| {
+    /// clock (milliseconds since the Unix epoch) and data quota in each copy. `decoded` has the
+    /// contents of each command.
+    pub fn stamped(
+        commands: &[Command],
+        mut decoded: Vec<DecodedCommand>,
+        clock_ms: u64,
+        data_bytes_max: u64,
+    ) -> Self {
+        assert_eq!(commands.len(), decoded.len());
+        let batch = Self::build(commands, |command| {
             command[CLOCK_RANGE].copy_from_slice(&clock_ms.to_le_bytes());
             command[QUOTA_RANGE].copy_from_slice(&data_bytes_max.to_le_bytes());
-        })
+        });
+        for command in &mut decoded {
+            command.clock_ms = clock_ms;
+            command.data_bytes_max = data_bytes_max;
+        }
+        Self { decoded: Some(Arc::new(Mutex::new(Some(decoded)))), ..batch }
     }
 
     fn build(commands: &[Command], edit: impl Fn(&mut [u8])) -> Self {
@@ -46,7 +62,7 @@ impl CommandBatch {
             bytes.extend_from_slice(command);
             edit(&mut bytes[start..]);
         }
-        Self { bytes: bytes.into(), len: commands.len() }
+        Self { bytes: bytes.into(), len: commands.len(), decoded: None }
     }
 
     /// Returns the number of bytes that `command` occupies in a batch.
@@ -73,13 +89,25 @@ impl CommandBatch {
             Command::check_header(command)?;
             len += 1;
         }
-        Ok(Self { bytes, len })
+        Ok(Self { bytes, len, decoded: None })
     }
 
     /// Returns the commands in order. They share the batch's memory.
     pub fn commands(&self) -> impl Iterator<Item = Command> {
         let mut rest = &self.bytes[..];
         std::iter::from_fn(move || Some(Command(self.bytes.slice_ref(take_command(&mut rest)?))))
+    }
+
+    /// Returns the contents of the commands. Fails like [`Command::decode`].
+    pub fn decode(&self) -> Result<Vec<DecodedCommand>, CodecError> {
+        if let Some(decoded) = self.decoded.as_ref().and_then(|decoded| decoded.lock().take()) {
+            return Ok(decoded);
+        }
+        let mut decoded = Vec::with_capacity(self.len);
+        for command in self.commands() {
+            decoded.push(command.decode()?);
+        }
+        Ok(decoded)
     }
 
     /// Returns the number of commands, which is at least 1.
@@ -115,6 +143,14 @@ impl From<Command> for CommandBatch {
     }
 }
 
+impl PartialEq for CommandBatch {
+    fn eq(&self, other: &Self) -> bool {
+        self.bytes == other.bytes
+    }
+}
+
+impl Eq for CommandBatch {}
+
 impl fmt::Debug for CommandBatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "CommandBatch({self})")
@@ -139,9 +175,13 @@ mod tests {
 
     #[test]
     fn stamps_each_command_and_round_trips() {
-        let batch = CommandBatch::stamped(&commands(), 77, 88);
+        let checked = commands().map(|command| command.check().unwrap().1);
+        let batch = CommandBatch::stamped(&commands(), checked.into(), 77, 88);
         let read = CommandBatch::from_bytes(batch.bytes().clone()).unwrap();
         assert_eq!((&read, read.len()), (&batch, 3));
+        for source in ["the leader's contents", "the bytes"] {
+            assert_eq!(batch.decode().unwrap(), read.decode().unwrap(), "{source}");
+        }
         assert_eq!(
             read.commands().collect::<Vec<_>>(),
             commands().map(|command| command.with_clock(77).with_quota(88))

@@ -10,7 +10,6 @@ use std::num::NonZeroU64;
 use hearthdb_index::{IndexDefinition, TERM_BYTES_MAX};
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
-use crate::command::Command;
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
@@ -27,6 +26,7 @@ use crate::command::op::{
 use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};
 use crate::command::wire::OpV1;
+use crate::command::{Command, DecodedCommand};
 
 /// Maximum number of preconditions on one key, and of revisions in one precondition. The HTTP API
 /// allows 2 and 64.
@@ -64,11 +64,11 @@ type CheckResult = Result<(), InvalidCommand>;
 
 impl Command {
     /// Validates the command against the rules that this build knows. Returns the feature level
-    /// that members need to apply it, and its operation.
+    /// that members need to apply it, and its contents.
     ///
     /// # Errors
     /// Returns an [`InvalidCommand`] error that names the field and the limit.
-    pub fn check(&self) -> Result<(u16, Op), InvalidCommand> {
+    pub fn check(&self) -> Result<(u16, DecodedCommand), InvalidCommand> {
         check_max("command size", self.bytes().len() as u64, COMMAND_BYTES_MAX)?;
         let undecodable = |field| {
             move |error: CodecError| {
@@ -87,7 +87,8 @@ impl Command {
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
         op.check()?;
         let is_enqueuer = matches!(context.submitter, Submitter::Enqueuer(_));
-        Ok((if is_enqueuer { level.max(LEVEL_10) } else { level }, op))
+        let level = if is_enqueuer { level.max(LEVEL_10) } else { level };
+        Ok((level, self.with_contents(context, idempotency, op)))
     }
 }
 
@@ -454,8 +455,9 @@ mod tests {
 
     fn assert_results(cases: impl IntoIterator<Item = (Op, &'static str)>) {
         for (op, expected) in cases {
-            let result = plain(&op).check();
-            assert_eq!(idempotent(&op, "key", 1000).check(), result, "{op:?}");
+            let check = |command: Command| command.check().map(|(level, it)| (level, it.op));
+            let result = check(plain(&op));
+            assert_eq!(check(idempotent(&op, "key", 1000)), result, "{op:?}");
             let result = result
                 .map_or_else(|invalid| invalid.to_string(), |(level, _)| format!("level {level}"));
             assert_eq!(result, expected);

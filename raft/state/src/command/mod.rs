@@ -2,7 +2,7 @@
 //!
 //! A [`Command`] is encoded once, on the node that receives the request. The leader copies it into
 //! a [`CommandBatch`](batch::CommandBatch), which goes into the log, to the followers, and to the
-//! state machine, which decodes each command and keeps a copy of the value.
+//! state machine, which keeps a copy of the value. Each node decodes a command once.
 //!
 //! Layout, with little-endian integers:
 //!
@@ -40,7 +40,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::codec::{self, CodecError, FORMAT_V1};
+use crate::codec::{self, CodecError};
 use crate::command::context::WriteContext;
 use crate::command::key::KeyRange;
 use crate::command::op::{Idempotency, IdempotencyKey, Op};
@@ -48,8 +48,6 @@ use crate::command::wire::OpV1;
 
 /// The command format. Formats 1 to 3 are retired.
 const FORMAT: u8 = 4;
-/// Start of an encoded transaction: the format and the operation tag.
-const TXN_RECORD_PREFIX: [u8; 5] = [FORMAT_V1, 7, 0, 0, 0];
 const CLOCK_RANGE: std::ops::Range<usize> = 1..9;
 const QUOTA_RANGE: std::ops::Range<usize> = 9..17;
 const ENVELOPE_LENGTH_RANGE: std::ops::Range<usize> = 17..19;
@@ -71,6 +69,20 @@ pub struct DecodedCommand {
     pub idempotency: Option<Idempotency>,
     /// The operation to apply.
     pub op: Op,
+    /// The size of the encoded command.
+    pub encoded_bytes: usize,
+}
+
+impl DecodedCommand {
+    /// Returns the ranges whose values may affect the state after this command, whichever branches
+    /// it takes.
+    pub fn deciding_ranges(&self) -> Vec<KeyRange> {
+        let mut ranges = Vec::new();
+        if let Op::Txn(txn) = &self.op {
+            txn.collect_deciding_ranges(self.idempotency.is_some(), &mut ranges);
+        }
+        ranges
+    }
 }
 
 impl Command {
@@ -148,20 +160,6 @@ impl Command {
         &self.0
     }
 
-    /// Returns the ranges whose values may affect the state after this command, whichever branches
-    /// it takes. Cheap unless it is a transaction. Empty if the command is corrupt.
-    pub fn deciding_ranges(&self) -> Vec<KeyRange> {
-        let mut ranges = Vec::new();
-        if let Some(op) = self.0.get(HEADER_BYTES + self.envelope_bytes()..)
-            && op.starts_with(&TXN_RECORD_PREFIX)
-            && let Ok(OpV1::Txn(txn)) = codec::decode("command", op)
-        {
-            let is_reply_cached = matches!(self.idempotency(), Ok(Some(_)));
-            txn.collect_deciding_ranges(is_reply_cached, &mut ranges);
-        }
-        ranges
-    }
-
     /// Returns a copy with the leader's clock set, in milliseconds since the Unix epoch.
     pub fn with_clock(self, clock_ms: u64) -> Self {
         self.with_field(CLOCK_RANGE, clock_ms)
@@ -188,11 +186,6 @@ impl Command {
         Ok(self.split_envelope()?.1)
     }
 
-    /// Returns the principal and the fences. Fails like [`Command::decode`].
-    pub fn context(&self) -> Result<WriteContext, CodecError> {
-        Ok(self.split_envelope()?.0)
-    }
-
     /// Decodes the envelope, and returns it with the encoded operation.
     fn split_envelope(&self) -> Result<(WriteContext, Option<Idempotency>, &[u8]), CodecError> {
         let (envelope, op) = self.0[HEADER_BYTES..]
@@ -213,13 +206,24 @@ impl Command {
     /// Returns a [`CodecError`] if the bytes are corrupt.
     pub fn decode(&self) -> Result<DecodedCommand, CodecError> {
         let (context, idempotency, op) = self.split_envelope()?;
-        Ok(DecodedCommand {
+        let op = codec::decode::<OpV1<'_>>("command", op)?.into_op(&self.0);
+        Ok(self.with_contents(context, idempotency, op))
+    }
+
+    fn with_contents(
+        &self,
+        context: WriteContext,
+        idempotency: Option<Idempotency>,
+        op: Op,
+    ) -> DecodedCommand {
+        DecodedCommand {
             clock_ms: (&self.0[CLOCK_RANGE]).get_u64_le(),
             data_bytes_max: (&self.0[QUOTA_RANGE]).get_u64_le(),
             context,
             idempotency,
-            op: codec::decode::<OpV1<'_>>("command", op)?.into_op(&self.0),
-        })
+            op,
+            encoded_bytes: self.0.len(),
+        }
     }
 }
 
@@ -285,7 +289,8 @@ mod tests {
                     data_bytes_max: 88,
                     context,
                     idempotency: None,
-                    op: op.clone()
+                    op: op.clone(),
+                    encoded_bytes: command.bytes().len(),
                 }
             );
 
@@ -330,11 +335,11 @@ mod tests {
         ];
         let op = txn(conditions, vec![txn_put("a", "1"), txn_add("n", -1)], vec![txn_get("a")]);
         let ranges = ["b", "a"].map(KeyRange::single);
-        assert_eq!(plain(&op).deciding_ranges(), ranges[..1]);
-        assert_eq!(idempotent(&op).deciding_ranges(), ranges);
+        assert_eq!(plain(&op).decode().unwrap().deciding_ranges(), ranges[..1]);
+        assert_eq!(idempotent(&op).decode().unwrap().deciding_ranges(), ranges);
         for op in ops().iter().filter(|op| !matches!(op, Op::Txn(_))) {
-            assert_eq!(plain(op).deciding_ranges(), []);
-            assert_eq!(idempotent(op).deciding_ranges(), []);
+            assert_eq!(plain(op).decode().unwrap().deciding_ranges(), []);
+            assert_eq!(idempotent(op).decode().unwrap().deciding_ranges(), []);
         }
     }
 

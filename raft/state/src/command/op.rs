@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::index::IndexStep;
 use crate::command::key::{Key, KeyRange};
-use crate::command::query::{Comparison, KeyValue, RangeQuery};
+use crate::command::query::{Comparison, KeyValue, Operand, RangeQuery};
 
 /// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
@@ -378,8 +378,9 @@ impl Op {
             | Self::ReleaseLock { session, .. }
             | Self::CancelWait { session, .. } => vec![*session],
             Self::Txn(txn) => {
-                let ops = txn.all_ops().into_iter();
-                ops.filter_map(TxnOp::session).collect()
+                let mut ids = Vec::new();
+                txn.collect_session_ids(&mut ids);
+                ids
             }
             Self::Import { puts, .. } => puts.iter().filter_map(|put| put.session).collect(),
             Self::Put { .. }
@@ -475,6 +476,49 @@ impl Txn {
             }
         }
         ops
+    }
+
+    /// Appends the sessions that any branch names.
+    fn collect_session_ids(&self, out: &mut Vec<u64>) {
+        for op in self.then.iter().chain(&self.or_else) {
+            match op {
+                TxnOp::Txn(nested) => nested.collect_session_ids(out),
+                _ => out.extend(op.session()),
+            }
+        }
+    }
+
+    /// Appends the ranges whose values are compared or kept, and those whose values are returned if
+    /// `is_reply_cached`.
+    pub(super) fn collect_deciding_ranges(&self, is_reply_cached: bool, out: &mut Vec<KeyRange>) {
+        for condition in &self.conditions {
+            match &condition.predicate {
+                Predicate::Value(_)
+                | Predicate::Compare(Comparison { operand: Operand::Value(_), .. }) => {
+                    out.push(condition.range());
+                }
+                Predicate::Precondition(_)
+                | Predicate::Version(_)
+                | Predicate::Compare(_)
+                | Predicate::Unchanged { .. }
+                | Predicate::IndexUnchanged { .. } => {}
+            }
+        }
+        for op in self.then.iter().chain(&self.or_else) {
+            match op {
+                TxnOp::Txn(txn) => txn.collect_deciding_ranges(is_reply_cached, out),
+                TxnOp::Set { key, value: None, .. } => out.push(KeyRange::single(key)),
+                _ if !is_reply_cached => {}
+                TxnOp::Get { key } | TxnOp::Set { key, return_previous: true, .. } => {
+                    out.push(KeyRange::single(key))
+                }
+                TxnOp::DeleteRange { range, return_previous: true }
+                | TxnOp::Range(RangeQuery { range, keys_only: false, .. }) => {
+                    out.push(range.clone())
+                }
+                _ => {}
+            }
+        }
     }
 }
 

@@ -10,7 +10,7 @@ use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
 use crate::command::nesting;
 use crate::command::once_key::is_once_key;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
-use crate::command::query::{Comparison, Operand, RangeQuery};
+use crate::command::query::{Comparison, RangeQuery};
 
 #[derive(Serialize, Deserialize)]
 pub(super) struct TxnV1<'a> {
@@ -163,41 +163,6 @@ impl TxnV1<'_> {
             TxnOpV1::Txn(nested) => nested.required_level(),
         });
         conditions.chain(ops).fold(LEVEL_OLDEST, u16::max)
-    }
-
-    /// Appends the ranges whose values are compared or kept, and those whose values are returned if
-    /// `is_reply_cached`.
-    pub(super) fn collect_deciding_ranges(&self, is_reply_cached: bool, out: &mut Vec<KeyRange>) {
-        for condition in &self.conditions {
-            match condition {
-                ConditionV1::Value { key, .. } => out.push(KeyRange::single(key)),
-                ConditionV1::Compare { key, comparison } => {
-                    if let Operand::Value(_) = comparison.operand {
-                        let (start, end) = (Key::from(*key), comparison.end.clone());
-                        out.push(KeyRange { start, end });
-                    }
-                }
-                ConditionV1::Expect { .. }
-                | ConditionV1::Version { .. }
-                | ConditionV1::Unchanged { .. }
-                | ConditionV1::IndexUnchanged { .. } => {}
-            }
-        }
-        for op in self.then.iter().chain(&self.or_else) {
-            match op {
-                TxnOpV1::Txn(txn) => txn.collect_deciding_ranges(is_reply_cached, out),
-                TxnOpV1::Set { key, value: None, .. } => out.push(KeyRange::single(key)),
-                _ if !is_reply_cached => {}
-                TxnOpV1::Get { key } | TxnOpV1::Set { key, return_previous: true, .. } => {
-                    out.push(KeyRange::single(key))
-                }
-                TxnOpV1::DeleteRange { range, return_previous: true }
-                | TxnOpV1::Range(RangeQuery { range, keys_only: false, .. }) => {
-                    out.push(range.clone())
-                }
-                _ => {}
-            }
-        }
     }
 }
 

@@ -48,7 +48,8 @@ struct EntryHeader {
 
 impl IdempotencyEntry {
     pub(super) fn new(key: &str, response: &CachedResponse) -> Result<Self, CodecError> {
-        let reply = codec::encode_v2("cached response", &response.reply)?;
+        let bytes =
+            codec::encode_v2_with_prefix(key.as_bytes(), "cached response", &response.reply)?;
         let key_bytes = u32::try_from(key.len()).map_err(|_| CodecError::Malformed {
             what: "cached response",
             source: Box::new(bincode::ErrorKind::SizeLimit),
@@ -59,7 +60,7 @@ impl IdempotencyEntry {
             expires_at_ms: response.expires_at_ms,
             key_bytes,
         };
-        Ok(Self(ThinArc::from_header_and_slice(header, &[key.as_bytes(), &reply].concat())))
+        Ok(Self(ThinArc::from_header_and_slice(header, &bytes)))
     }
 
     fn header(&self) -> &EntryHeader {

@@ -248,6 +248,10 @@ impl Policy {
         let may_write = |range: &_, is_returned: bool| {
             self.allowed(principal, Action::Write, Some(range)) && (!is_returned || may_read(range))
         };
+        // This saves building the range of each key.
+        if may_write(&KeyRange::all(), true) {
+            return true;
+        }
         // Only a node can name the record of an exactly-once route in these two ways.
         let is_once = |it: &Condition| {
             it.predicate == Predicate::Precondition(Precondition::Absent) && is_once_key(&it.key)

@@ -137,7 +137,7 @@ impl State {
     }
 
     /// Returns the records with stored values in the
-    /// [deciding ranges](crate::command::Command::deciding_ranges) of one command.
+    /// [deciding ranges](crate::command::DecodedCommand::deciding_ranges) of one command.
     pub fn deciding_values(&self, ranges: &[KeyRange]) -> Vec<PinnedRecord> {
         let mut bytes = 0;
         let records = ranges.iter().flat_map(|range| self.client_keys(range));

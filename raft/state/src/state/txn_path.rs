@@ -28,6 +28,9 @@ impl Path<'_> {
 
     /// Arranges the results of [`Path::ops`] in the shape of `txn`.
     pub(super) fn reply(&self, txn: &Txn, results: Vec<TxnResult>) -> TxnReply {
+        if let [succeeded] = self.outcomes[..] {
+            return TxnReply { succeeded, results };
+        }
         let outcomes = &mut self.outcomes.iter().copied();
         nest(txn, outcomes, &mut results.into_iter())
     }

@@ -693,7 +693,7 @@ fn decoders_never_panic_or_overallocate() {
         }
         if let Ok(batch) = CommandBatch::from_bytes(bytes.clone().into()) {
             for command in batch.commands() {
-                drop((command.deciding_ranges(), command.decode()));
+                drop(command.decode().map(|decoded| decoded.deciding_ranges()));
             }
         }
         drop(Command::from_bytes(bytes.into()).and_then(|command| command.decode()));

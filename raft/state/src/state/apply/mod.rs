@@ -4,11 +4,11 @@
 use std::io;
 use std::sync::Arc;
 
+use crate::command::DecodedCommand;
 use crate::command::context::WriteContext;
 use crate::command::level::{LEVEL_9, LEVEL_10};
 use crate::command::op::{CACHED_READ_BYTES_MAX, Op, Precondition};
 use crate::command::reply::{Rejection, Reply, SessionError};
-use crate::command::{Command, DecodedCommand};
 use crate::state::ages::AgeList;
 use crate::state::contents::{APPLICATION_KEY, SUMMARY_KEY, State};
 use crate::state::history::{Changes, Removal};
@@ -27,13 +27,13 @@ impl State {
     /// returns the outcome.
     ///
     /// # Errors
-    /// Fails if the command cannot be decoded, or needs a value that cannot be read. The state is
+    /// Fails if the command needs a value that cannot be read. The state is
     /// then unusable and the node must stop, because skipping the command would make the replicas
     /// diverge.
     pub fn apply_command(
         &mut self,
         log_id: LogId,
-        command: &Command,
+        command: DecodedCommand,
         changes: &mut Changes,
     ) -> io::Result<CommittedWrite> {
         changes.begin_revision(self.revision + 1);
@@ -69,10 +69,9 @@ impl State {
         &mut self,
         log_index: u64,
         changes: &mut Changes,
-        command: &Command,
+        command: DecodedCommand,
     ) -> io::Result<CommittedWrite> {
-        let DecodedCommand { clock_ms, data_bytes_max, mut context, idempotency, op } =
-            command.decode()?;
+        let DecodedCommand { clock_ms, data_bytes_max, mut context, idempotency, op, .. } = command;
         self.clock_ms = self.clock_ms.max(clock_ms);
         changes.ordinary_writes += u64::from(!context.bulk);
         if let Err(rejection) = self.authorize(&context, &op) {
@@ -89,7 +88,7 @@ impl State {
         let is_hash_check = matches!(op, Op::HashCheck);
         // The branch of a transaction is only estimated until it is applied.
         let may_grow = || matches!(op, Op::Txn(_)) || self.writes_value(&op);
-        let growth_bytes_max = command.bytes().len() as u64 + GROWTH_SLACK_BYTES;
+        let growth_bytes_max = command.encoded_bytes as u64 + GROWTH_SLACK_BYTES;
         let mut reply = if context
             .fences
             .iter()

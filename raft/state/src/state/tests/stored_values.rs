@@ -89,7 +89,7 @@ fn rollback_leaves_nothing_in_value_log() {
     let mut changes = Changes::default();
     let mut apply = |state: &mut State, command: &Command| {
         let log_id = LogId::new_term_index(1, state.applied_index() + 1);
-        let outcome = state.apply_command(log_id, command, &mut changes).unwrap();
+        let outcome = state.apply_command(log_id, command.decode().unwrap(), &mut changes).unwrap();
         (outcome.revision, outcome.reply, changes.events.len())
     };
     for (command, reply) in

@@ -77,7 +77,9 @@ fn commands_of_one_entry_validate_each_others_stored_values() {
     for (read, written) in [(0, 1), (1, 2), (1, 7), (7, 8), (2, 3)] {
         let is_equal = condition("k", Predicate::Value(vec![read; 9000].into()));
         let op = txn(vec![is_equal], vec![txn_put_keeping_expiry("k", [written; 9000])], vec![]);
-        state.apply_command(LogId::new_term_index(1, 2), &plain(&op), &mut changes).unwrap();
+        state
+            .apply_command(LogId::new_term_index(1, 2), plain(&op).decode().unwrap(), &mut changes)
+            .unwrap();
     }
     assert_eq!((value_of(&state, "k")[0], state.revision()), (3, 4));
 }
