@@ -28,6 +28,10 @@ const MINUTE: Duration = Duration::from_secs(60);
 const PAGE: &str = r#"<form method="post" action="/links"><input name="name" placeholder="name">
 <input name="url" placeholder="https://…"> <button>Shorten</button></form>"#;
 
+// With glibc's allocator, memory keeps growing under load.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     app().main()
 }

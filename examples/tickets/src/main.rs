@@ -57,6 +57,10 @@ const SENT: Table<i64> = Table::new("sent/");
 const SEATS_PER_BUYER_MAX: u64 = 4;
 const PAGE_ENTRIES: usize = 20;
 
+// With glibc's allocator, memory keeps growing under load.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let router = Router::new()
         .route("/accounts", post(sign_up))

@@ -42,6 +42,27 @@ pub fn memory_limit_bytes() -> Option<u64> {
     machine.into_iter().chain(cgroup_memory_limit_bytes()).min()
 }
 
+/// Returns whether Rust's global allocator is glibc's `malloc`. It observes an allocation, so it also
+/// notices an allocator in `LD_PRELOAD`.
+pub fn uses_glibc_allocator() -> bool {
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    {
+        /// glibc gives every block of over 32 MiB its own mapping, whose pages are not touched here.
+        const PROBE_BYTES: usize = 64 << 20;
+        #[allow(unsafe_code, reason = "there is no safe wrapper")]
+        // SAFETY: the call takes no pointers.
+        let mapped_bytes = || unsafe { libc::mallinfo() }.hblkhd;
+        let before = mapped_bytes();
+        let mut probe = Vec::<u8>::new();
+        let is_allocated = probe.try_reserve_exact(PROBE_BYTES).is_ok();
+        std::hint::black_box(&probe);
+        let growth = usize::try_from(mapped_bytes().wrapping_sub(before));
+        is_allocated && growth.is_ok_and(|bytes| bytes > PROBE_BYTES / 2)
+    }
+    #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
+    false
+}
+
 /// Sets close-on-exec on every file descriptor listed in `/dev/fd`, except the standard streams.
 fn mark_listed_close_on_exec() -> io::Result<()> {
     for entry in std::fs::read_dir("/dev/fd")? {
@@ -68,6 +89,11 @@ fn mark_listed_close_on_exec() -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use rustix::io::{FdFlags, fcntl_getfd};
+
+    #[test]
+    fn the_default_allocator_is_recognized() {
+        assert_eq!(super::uses_glibc_allocator(), cfg!(target_env = "gnu"));
+    }
 
     #[test]
     fn listed_descriptors_become_close_on_exec() {

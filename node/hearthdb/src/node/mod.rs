@@ -119,6 +119,14 @@ pub(crate) async fn serve(
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
+    // A debug build does not run for long, and its warning would be in every test.
+    if !cfg!(debug_assertions) && hearthdb_sys::uses_glibc_allocator() {
+        tracing::warn!(
+            "this program uses glibc's allocator, with which a node under lasting load can take \
+             twice the memory that its quota counts. Run `cargo add mimalloc`, and add to main.rs: \
+             #[global_allocator] static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;"
+        );
+    }
     config::metrics::register_limit_metrics(&options, &host.registry)?;
     let security = Security::load(&options.security)
         .map(Arc::new)
