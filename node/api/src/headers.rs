@@ -9,6 +9,8 @@ pub const PROBLEM_JSON: &str = "application/problem+json";
 pub const HEARTH_CLUSTER_ID: HeaderName = HeaderName::from_static("hearth-cluster-id");
 /// The store revision that a response reflects.
 pub const HEARTH_REVISION: HeaderName = HeaderName::from_static("hearth-revision");
+/// Behind an application's layer `LocalReads`, the newest state that the client has seen.
+pub const HEARTH_POSITION: HeaderName = HeaderName::from_static("hearth-position");
 /// The name of the current leader.
 pub const HEARTH_LEADER: HeaderName = HeaderName::from_static("hearth-leader");
 /// On local reads, an upper bound on the staleness of the response, in milliseconds.

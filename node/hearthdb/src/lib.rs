@@ -27,6 +27,7 @@
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Id`] |
 //! | read and write several keys together | [`Store::transact`], [`Transaction`] |
+//! | read without a round trip to the leader | [`LocalReads`], [`Store::current`] |
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
 //! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
@@ -48,7 +49,8 @@
 //! - No code of the application runs on the threads of consensus, or in the state machine. A handler
 //!   that panics gets a 500. One that blocks causes no election, but can delay the other handlers and
 //!   the jobs. Use `spawn_blocking`.
-//! - Only [`App::main`] changes the process. No code chooses an allocator.
+//! - Only [`App::main`] changes the process. No code chooses an allocator, but a node warns of
+//!   glibc's, whose memory keeps growing under load. The tutorial sets one.
 //! - The router has its own address, `app.listen`. Hearth's API, which can read and write every key,
 //!   is on `http_listen`. Both are loopback addresses by default.
 
@@ -86,7 +88,8 @@ pub use dev::DevCluster;
 pub use embedded::Node;
 pub use error::{NodeError, NodeErrorKind};
 pub use hearthdb_http::application::{
-    Once, OnceHandle, Principal, RequestId, RequireRole, Role, label_route,
+    LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role, TrackPosition,
+    label_route,
 };
 pub use hearthdb_store::{
     Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
@@ -109,5 +112,6 @@ pub mod request {
 #[doc = include_str!("../../../docs/coming-from-sql.md")]
 #[doc = include_str!("../../../docs/concepts/exactly-once.md")]
 #[doc = include_str!("../../../docs/concepts/queues.md")]
+#[doc = include_str!("../../../docs/concepts/local-reads.md")]
 #[doc = include_str!("../../../docs/concepts/indexes.md")]
 struct Guides;

@@ -55,6 +55,8 @@ pub trait Backend: Send + Sync {
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
     /// Begins an attempt of a transaction. Under contention, waits until it is likely to succeed.
     fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>>;
+    /// Returns this backend with reads that are linearizable, and attempts that need no confirmation.
+    fn current(self: Arc<Self>) -> Arc<dyn Backend>;
 }
 
 /// The retry state of a transaction, from which a backend schedules its next attempt.
@@ -62,8 +64,12 @@ pub trait Backend: Send + Sync {
 pub struct Progress {
     /// The start of the first attempt.
     pub started: Instant,
-    /// The number of earlier attempts.
+    /// The number of earlier attempts, other than a stale one.
     pub conflicts: u32,
+    /// Whether an attempt has ended with [`CommitOutcome::Stale`].
+    pub has_caught_up: bool,
+    /// Whether the closure is known to write nothing.
+    pub is_read_only: bool,
     /// The time for which the closure ran in the previous attempt.
     pub run_time: Duration,
     /// A key that the transaction is going to write.
@@ -75,6 +81,20 @@ pub struct Progress {
 }
 
 impl Progress {
+    /// Returns the state of a transaction that starts now.
+    pub fn start() -> Self {
+        Self {
+            started: Instant::now(),
+            conflicts: 0,
+            has_caught_up: false,
+            is_read_only: false,
+            run_time: Duration::ZERO,
+            key: None,
+            refusals: 0,
+            busy_key: None,
+        }
+    }
+
     /// Waits for a random time that grows with the age of the transaction.
     pub async fn back_off(&self) {
         const PAUSE_MAX: Duration = Duration::from_millis(200);
@@ -82,14 +102,19 @@ impl Progress {
     }
 }
 
-/// One run of a transaction's closure. All of its reads see one snapshot, which includes every write
-/// that was acknowledged before the transaction began.
+/// One run of a transaction's closure. All of its reads see one snapshot. Unless the attempt
+/// [needs confirmation](Attempt::needs_confirmation), that is as current as its backend promises.
 ///
 /// A read that fails with [`Code::PreconditionFailed`] ends the
 /// attempt like a conflict, and the closure does not see the error.
 pub trait Attempt: Send + Sync {
     /// Reads a key.
     fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>>;
+    /// Like [`Attempt::get`], but returns `None` instead of waiting or failing. It needs no future,
+    /// whose allocation would cost as much as the read.
+    fn try_get(&self, _key: &str) -> Option<Option<UnnamedEntry>> {
+        None
+    }
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
     /// Reads the record of an exactly-once request. The commit then requires that there is none.
@@ -101,6 +126,16 @@ pub trait Attempt: Send + Sync {
     /// Returns whether the snapshot may include writes that have not committed. The reads must then
     /// be validated by a commit, even one without operations.
     fn is_speculative(&self) -> bool;
+    /// Returns whether an attempt that commits nothing must be confirmed, because its snapshot may be
+    /// older than the transaction. It `is_write` if the closure has tried to change anything.
+    fn needs_confirmation(&self, _is_write: bool) -> bool {
+        false
+    }
+    /// Returns [`CommitOutcome::Committed`] if the reads are still valid, or else
+    /// [`CommitOutcome::Stale`]. `None` stands for reads that cannot be validated.
+    fn confirm(self: Box<Self>, _: Option<ReadSet>) -> BoxFuture<'static, Result<CommitOutcome>> {
+        Box::pin(std::future::ready(Ok(CommitOutcome::Committed)))
+    }
     /// Returns the cluster clock, if the backend knows it.
     fn cluster_clock_ms(&self) -> Option<u64> {
         None
@@ -117,6 +152,8 @@ pub enum CommitOutcome {
     Committed,
     /// Another writer has changed something that the attempt has read.
     Conflict,
+    /// The snapshot may have been out of date. The backend has caught up, so the next one is not.
+    Stale,
     /// The attempt would have overtaken transactions that are queued. This is the key for which it
     /// competes with them, if it has read one.
     Busy(Option<String>),
@@ -125,7 +162,7 @@ pub enum CommitOutcome {
 /// The reads that a commit validates.
 #[derive(Debug, Default)]
 pub struct ReadSet {
-    /// The keys that were read outside of `ranges`, with their revisions if they existed.
+    /// The keys that were read, with their revisions if they existed. A commit omits those in `ranges`.
     pub keys: Vec<(String, Option<u64>)>,
     /// The ranges that were read, with their numbers of keys in the snapshot.
     pub ranges: Vec<(KeyRange, u64)>,

@@ -215,11 +215,11 @@ pub struct Entry<T, K = String> {
 impl Entry<Bytes> {
     /// Decodes the value, and the name that follows the table's prefix.
     pub(crate) fn decode<T: DeserializeOwned, K: Name>(
-        self,
+        &self,
         prefix_bytes: usize,
     ) -> Result<Entry<T, K>> {
-        let Self { name: key, value, revision, expires_in } = self;
-        let (name, value) = (decode_name(&key, prefix_bytes)?, value::decode(&key, &value)?);
-        Ok(Entry { name, value, revision, expires_in })
+        let name = decode_name(&self.name, prefix_bytes)?;
+        let value = value::decode(&self.name, &self.value)?;
+        Ok(Entry { name, value, revision: self.revision, expires_in: self.expires_in })
     }
 }

@@ -52,7 +52,7 @@ pub use write::{Add, Delete, Put};
 /// The replicated key-value store. Values are JSON. Cloning it is cheap.
 ///
 /// Reads are linearizable: they reflect every write that was acknowledged on any node before they
-/// began. A write returns after a majority of the voters have synced it to disk. To read or write
+/// began. Only the layer `LocalReads` relaxes that. A write returns after a majority of the voters have synced it to disk. To read or write
 /// several keys together, use [`Store::transact`].
 ///
 /// Most methods return a request that has options, and does nothing until it is awaited:
@@ -99,6 +99,16 @@ impl Store {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn backend::Backend>) -> Self {
         Self(backend)
+    }
+
+    /// Returns this store with reads that always ask the leader first.
+    ///
+    /// Behind the layer `LocalReads`, use it for a read that must not be stale, such as the check of a
+    /// login: `store.current().get(key)`. Anywhere, it keeps a long read-only
+    /// [transaction](Store::transact) from running twice, and costs one that writes a round trip.
+    #[must_use = "this store is unchanged"]
+    pub fn current(&self) -> Self {
+        Self(Arc::clone(&self.0).current())
     }
 }
 

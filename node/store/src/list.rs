@@ -46,6 +46,8 @@ impl Store {
 pub trait Source: Send + Sync {
     /// Returns up to `limit` entries, beginning with those of `request`. Their names are whole keys.
     fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>>;
+    /// Takes the entries that the application has received with their values.
+    fn record_listed(&self, _entries: Vec<Entry<Bytes>>) {}
     /// Returns the number of keys in the range of `request`.
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>>;
 }
@@ -54,14 +56,18 @@ impl Source for Store {
     fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
         // An index has no history, so only a transaction can read several pages of one state.
         if request.range.index.is_some() {
-            return Box::pin(self.transact(async move |tx| tx.scan_range(request, limit).await));
+            return Box::pin(
+                self.read_snapshot(async move |tx| tx.scan_range(request, limit).await),
+            );
         }
         Box::pin(self.clone().entries(request, limit).try_collect())
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
         if request.range.index.is_some() {
-            return Box::pin(self.transact(async move |tx| tx.count_range(request.range).await));
+            return Box::pin(
+                self.read_snapshot(async move |tx| tx.count_range(request.range).await),
+            );
         }
         Box::pin(async move { Ok(self.backend()?.list(request).await?.count) })
     }
@@ -186,7 +192,12 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
         let request = self.request?;
         let prefix_bytes = self.table_prefix.len();
         let entries = self.source.scan(request, self.limit).await?;
-        entries.into_iter().map(|entry| entry.decode(prefix_bytes)).collect()
+        let mut rows = Vec::with_capacity(entries.len());
+        let decoded = entries
+            .iter()
+            .try_for_each(|entry| entry.decode(prefix_bytes).map(|row| rows.push(row)));
+        self.source.record_listed(entries);
+        decoded.map(|()| rows)
     }
 }
 

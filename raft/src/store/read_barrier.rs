@@ -18,12 +18,20 @@ use crate::store::leader_router::{LeaderRouter, READ_INDEX_TIMEOUT};
 /// A local read requests a new read index if freshness was last confirmed longer ago than this.
 pub(super) const FRESHNESS_REFRESH_AGE: Duration = Duration::from_millis(250);
 
+/// Interval at which a node that serves [recent views](crate::RaftStore::recent_view) confirms its
+/// freshness. With [`RECENT_VIEW_AGE_MAX`], it leaves time for a failover.
+const KEEP_FRESH_INTERVAL: Duration = Duration::from_millis(250);
+/// Maximum staleness of a [recent view](crate::RaftStore::recent_view).
+pub(super) const RECENT_VIEW_AGE_MAX: Duration = Duration::from_secs(2);
+
 /// Serves linearizable reads and records when they last confirmed this node's freshness.
 pub(crate) struct ReadBarrier {
     pub(super) read_index: Coalescer<Result<u64, ()>>,
     pub(super) state: StateHandle,
     pub(super) freshness: Freshness,
     is_refreshing: AtomicBool,
+    /// Set by the first request for a recent view.
+    has_recent_readers: SetOnce<()>,
     /// The cluster's feature level, if a read has found it to be below [`LEVEL_OLDEST`].
     unsupported_level: SetOnce<u16>,
 }
@@ -49,6 +57,7 @@ impl ReadBarrier {
             state,
             freshness: Freshness::new(),
             is_refreshing: AtomicBool::new(false),
+            has_recent_readers: SetOnce::new(),
             unsupported_level: SetOnce::new(),
         }
     }
@@ -78,6 +87,40 @@ impl ReadBarrier {
             "the cluster is at feature level {level}, but this version requires level \
              {LEVEL_OLDEST}. {UPGRADE_ADVICE}"
         )
+    }
+
+    /// Returns whether the state has every write that was acknowledged [`RECENT_VIEW_AGE_MAX`] ago.
+    pub(super) fn is_recent(&self) -> bool {
+        if !self.has_recent_readers.initialized() {
+            // An error means that another read was first.
+            self.has_recent_readers.set(()).unwrap_or_default();
+        }
+        self.state.is_confirmed()
+            && self.freshness.staleness_max().is_some_and(|age| age <= RECENT_VIEW_AGE_MAX)
+    }
+
+    /// From the first call of [`ReadBarrier::is_recent`], keeps it true for as long as a leader
+    /// responds. On a quiet node, every read would otherwise be the first in a while.
+    pub(super) async fn keep_fresh(self: Arc<Self>) {
+        self.has_recent_readers.wait().await;
+        loop {
+            tokio::time::sleep(KEEP_FRESH_INTERVAL).await;
+            if self.freshness.staleness_max().is_none_or(|age| age >= KEEP_FRESH_INTERVAL) {
+                // After a timeout, a new read index proves more than the old one would.
+                drop(tokio::time::timeout(RECENT_VIEW_AGE_MAX, self.prove_freshness()).await);
+            }
+        }
+    }
+
+    /// Takes no view, which would make the next writes copy their paths, and slow background work.
+    async fn prove_freshness(&self) {
+        let requested_at = BootTime::now();
+        let Some(Ok(index)) = self.read_index.request().await else { return };
+        if self.state.subscribe().wait_for(|applied| *applied >= index).await.is_ok()
+            && self.state.is_confirmed()
+        {
+            self.freshness.record_read_index(requested_at);
+        }
     }
 
     pub(super) fn refresh_in_background(self: &Arc<Self>) {

@@ -67,6 +67,10 @@ impl Client {
 struct RemoteStore(Client);
 
 impl Backend for RemoteStore {
+    fn current(self: Arc<Self>) -> Arc<dyn Backend> {
+        self
+    }
+
     fn get(&self, name: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
         Box::pin(async move {
             let value = self.0.kv_get(&name, consistency(is_local)).await?;

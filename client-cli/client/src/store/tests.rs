@@ -1,5 +1,3 @@
-use std::time::Instant;
-
 use futures_util::FutureExt;
 use serde_json::{Value, json};
 
@@ -7,14 +5,7 @@ use super::*;
 use crate::mock_server::{MockServer, Reply, json, rejection};
 
 fn progress(conflicts: u32) -> Progress {
-    Progress {
-        started: Instant::now(),
-        conflicts,
-        run_time: Duration::ZERO,
-        key: Some("k".into()),
-        refusals: 0,
-        busy_key: None,
-    }
+    Progress { conflicts, key: Some("k".into()), ..Progress::start() }
 }
 
 async fn begin(client: Client) -> Box<dyn Attempt> {

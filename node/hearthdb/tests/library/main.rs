@@ -13,6 +13,7 @@ mod indexes;
 mod job_operations;
 mod lifecycle;
 mod listener;
+mod local_reads;
 mod logs;
 mod once;
 mod queues;
@@ -30,7 +31,7 @@ use std::time::Duration;
 
 use axum::Router;
 use hearth::testing::Cluster;
-use hearth::{App, Config};
+use hearth::{App, Config, Key};
 use hearthdb_testkit::http::Client;
 
 /// Generous enough for a busy machine.
@@ -80,6 +81,29 @@ fn api(cluster: &Cluster, node: usize) -> Client {
 
 fn client(cluster: &Cluster, node: usize) -> Client {
     Client::new(address(cluster, node)).patient()
+}
+
+/// Returns the number of times that `node` has asked the leader for a read.
+async fn read_indexes(cluster: &Cluster, node: usize) -> u64 {
+    api(cluster, node).metric("hearth_raft_read_index_duration_seconds_count").await.unwrap()
+}
+
+/// Runs `read` while `follower` lacks the effects of `write`, and can still read its own copy. The
+/// partition ends soon afterwards, so a `read` that asks the leader completes too.
+async fn on_stale_follower<T>(
+    cluster: &Cluster,
+    follower: usize,
+    write: impl Future,
+    read: impl Future<Output = T>,
+) -> T {
+    cluster.store(follower).get(Key::<()>::new("up to date")).await.unwrap();
+    cluster.partition(&[follower]);
+    write.await;
+    let heal = async {
+        tokio::time::sleep(Duration::from_millis(150)).await;
+        cluster.heal();
+    };
+    tokio::join!(read, heal).0
 }
 
 async fn within_timeout<T>(future: impl Future<Output = T>) -> T {

@@ -2,8 +2,9 @@
 //!
 //! [`layer`] is the only one that every route has. It adds extensions to a request, and changes a
 //! response only if it is a [`hearthdb_store::Error`], a panic or a replay. The application adds a
-//! [`Role`] wherever it wants one.
+//! [`Role`] or [`LocalReads`] wherever it wants one.
 
+mod local_reads;
 mod once;
 mod role;
 mod tunnel;
@@ -36,6 +37,7 @@ use hearthdb_server::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::backend::UnloggedError;
 use hearthdb_store::{Code, Error};
+pub use local_reads::{LocalReads, TrackPosition};
 pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
 pub use role::{Principal, RequireRole, Role};

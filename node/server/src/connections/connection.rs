@@ -155,7 +155,9 @@ impl Connection {
     /// a new one updates reference counts that all threads share.
     pub fn public_store(&self) -> Arc<LocalStore> {
         let (node, mut last) = (&self.server.node, self.public_store.lock());
-        last.take_if(|store| Arc::strong_count(store) > 1 || store.has_written());
+        last.take_if(|store| {
+            Arc::strong_count(store) > 1 || store.has_written() || store.has_position()
+        });
         Arc::clone(last.get_or_insert_with(|| {
             LocalStore::new(&self.server.scheduler, node.public.clone(), None)
         }))

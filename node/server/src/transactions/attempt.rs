@@ -5,19 +5,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hearthdb_index::IndexDefinition;
-use hearthdb_raft::{Action, Key, KeyRange, RaftStore, RangePage, RangeRequest, View};
+use hearthdb_raft::{Action, Key, KeyRange, RangePage, RangeRequest, View};
 use hearthdb_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
 
 use crate::request::admission::Work;
 use crate::request::budget::Permit;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
-use crate::request::problem::{Code, Problem};
-use crate::transactions::convert::{key_text, to_range, to_range_request};
+use crate::request::problem::Problem;
+use crate::transactions::convert::{key_text, new_entry, to_range, to_range_request};
 use crate::transactions::local_store::LocalStore;
 use crate::transactions::read::{page_bytes, read_entries, read_entry};
 use crate::transactions::scheduler::round::Slot;
 use crate::transactions::setup;
+use crate::transactions::view::Freshness;
 
 /// The revision of a pending write. It is not known yet, but is newer than any other.
 const PENDING_REVISION: u64 = u64::MAX;
@@ -31,6 +32,7 @@ pub(super) struct LocalAttempt {
     pub(super) store: Arc<LocalStore>,
     pub(super) caller: Caller,
     pub(super) view: View,
+    pub(super) freshness: Freshness,
     /// Set if the attempt is part of a round.
     pub(super) slot: Option<Slot>,
     /// Set otherwise. It bounds the number of views.
@@ -39,6 +41,8 @@ pub(super) struct LocalAttempt {
     pub(super) started: Instant,
     /// The number of pending writes that were read.
     pub(super) pending_reads: AtomicUsize,
+    /// Whether a query has failed because its index is not ready, which no read set records.
+    pub(super) lacks_index: AtomicBool,
     /// Whether a query of the setup came too early. The commit then waits, without the view, and
     /// makes the closure run again.
     pub(super) awaits_indexes: AtomicBool,
@@ -56,32 +60,40 @@ impl LocalAttempt {
         let node = &caller.node;
         let slot =
             setup::retry_during_setup(node, || store.scheduler.schedule(node, &progress)).await?;
-        let (permit, view) = match &slot {
-            Some(slot) => (None, slot.view.clone()),
+        let (permit, (view, freshness)) = match &slot {
+            Some(slot) => {
+                store.record_read(slot.view.revision());
+                (None, (slot.view.clone(), Freshness::Current))
+            }
             None => {
                 let permit = caller.admit(Work::Read).await?;
-                let read =
-                    || async { Ok(RaftStore::linearizable_view(caller.store().await?).await?) };
-                (Some(permit), setup::retry_during_setup(node, read).await?)
+                (Some(permit), store.attempt_view(&caller, &progress).await?)
             }
         };
         caller.check()?;
-        if let Some(fence) = &store.fence
-            && view.holds_lock(&fence.lock, fence.token) != Some(true)
-        {
-            return Err(Problem::new(Code::LockLost, "this instance of the job has lost its lock"));
-        }
+        store.check_fence(&view)?;
         Ok(Self {
             store,
             caller,
             view,
+            freshness,
             slot,
             permit,
             started: Instant::now(),
             pending_reads: 0.into(),
+            lacks_index: false.into(),
             awaits_indexes: false.into(),
             once_key: OnceLock::new(),
         })
+    }
+
+    /// A local read may be stale, but not the reason why a write is omitted or a query fails.
+    pub(super) fn needs_confirmation(&self, is_write: bool) -> bool {
+        self.freshness == Freshness::Recent
+            && (is_write
+                || self.once_key.get().is_some()
+                || self.lacks_index.load(Ordering::Relaxed)
+                || !self.store.reads_locally())
     }
 
     /// Ends the attempt, and releases its view.
@@ -91,6 +103,15 @@ impl LocalAttempt {
 
     async fn authorize_read(&self, range: &KeyRange) -> Result<(), Problem> {
         self.caller.authorization.require(&self.caller.node, Action::Read, "key", range).await
+    }
+
+    /// Serves the common case of [`LocalAttempt::get`]: the application reads a value from memory.
+    pub(super) fn try_get(&self, key: &str) -> Option<Option<UnnamedEntry>> {
+        if !self.caller.authorization.is_application() || self.slot.is_some() {
+            return None;
+        }
+        let Some(record) = self.view.pin(key) else { return Some(None) };
+        Some(Some(new_entry(self.caller.node.store.get()?, (), &record, record.try_read()?)))
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
@@ -138,6 +159,7 @@ impl LocalAttempt {
     ) -> Result<RangePage, Problem> {
         self.authorize_read(&KeyRange::prefix(index.prefix())).await?;
         let Some(page) = self.view.index_range(index.name(), request) else {
+            self.lacks_index.store(true, Ordering::Relaxed);
             if !self.store.is_backfill && setup::needs_indexes(&self.caller.node, &self.view) {
                 self.awaits_indexes.store(true, Ordering::Relaxed);
             }

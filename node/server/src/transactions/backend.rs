@@ -8,13 +8,13 @@ use futures_util::future::BoxFuture;
 use hearthdb_raft::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
-    UnnamedEntry, Write, Written,
+    ReadSet, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Result};
 
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::local_store::LocalStore;
-use crate::transactions::{commit, once};
+use crate::transactions::{commit, confirm, once};
 
 impl Backend for LocalStore {
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
@@ -38,11 +38,19 @@ impl Backend for LocalStore {
             Ok(Box::new(LocalAttempt::begin(self, progress).await?) as Box<dyn Attempt>)
         })
     }
+
+    fn current(self: Arc<Self>) -> Arc<dyn Backend> {
+        self.with_current_reads()
+    }
 }
 
 impl Attempt for LocalAttempt {
     fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         Box::pin(async move { Ok(self.get(key).await?) })
+    }
+
+    fn try_get(&self, key: &str) -> Option<Option<UnnamedEntry>> {
+        self.try_get(key)
     }
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
@@ -61,6 +69,17 @@ impl Attempt for LocalAttempt {
     fn is_speculative(&self) -> bool {
         self.pending_reads.load(Ordering::Relaxed) > 0
             || self.awaits_indexes.load(Ordering::Relaxed)
+    }
+
+    fn needs_confirmation(&self, is_write: bool) -> bool {
+        self.needs_confirmation(is_write)
+    }
+
+    fn confirm(
+        self: Box<Self>,
+        reads: Option<ReadSet>,
+    ) -> BoxFuture<'static, Result<CommitOutcome>> {
+        Box::pin(async move { Ok(confirm::confirm(*self, reads).await?) })
     }
 
     fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {

@@ -1,15 +1,16 @@
 //! The backend of an application's [`Store`]: calls of the request layer, without HTTP.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use hearthdb_raft::Fence;
+use hearthdb_raft::{Fence, State};
 use hearthdb_store::Store;
 use hearthdb_store::backend::Written;
 
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;
-use crate::request::problem::{Outcome, Problem};
+use crate::request::problem::{Code, Outcome, Problem};
+use crate::transactions::position::Position;
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::setup;
 
@@ -26,8 +27,12 @@ pub struct LocalStore {
     pub(super) fence: Option<Fence>,
     /// See [`LocalStore::for_backfills`].
     pub(super) is_backfill: bool,
+    /// Whether every read and attempt asks the leader first.
+    pub(super) is_current: bool,
     writes: WriteCounts,
-    /// The store that counts the writes of this one.
+    /// Set on the store of a request that is behind the layer `LocalReads`.
+    position: OnceLock<Arc<Position>>,
+    /// The store that counts the writes of this one, and has its position.
     parent: Option<Arc<Self>>,
 }
 
@@ -65,7 +70,9 @@ impl LocalStore {
             authorization,
             fence: None,
             is_backfill: false,
+            is_current: false,
             writes: WriteCounts::default(),
+            position: OnceLock::new(),
             parent: None,
         }
     }
@@ -73,13 +80,65 @@ impl LocalStore {
     /// Returns a store whose transactions give way to ordinary writes, and never wait for an index.
     pub fn for_backfills(scheduler: &Arc<Scheduler>) -> Store {
         let authorization = Authorization::application("(backfill)");
-        Store::new(Arc::new(Self { is_backfill: true, ..Self::plain(scheduler, authorization) }))
+        let plain = Self::plain(scheduler, authorization);
+        Store::new(Arc::new(Self { is_backfill: true, is_current: true, ..plain }))
     }
 
     /// Returns a store for another principal, whose writes count as writes of this one.
     pub fn acting_as(self: &Arc<Self>, authorization: Authorization) -> Store {
         let parent = Some(Arc::clone(self));
         Store::new(Arc::new(Self { parent, ..Self::plain(&self.scheduler, authorization) }))
+    }
+
+    pub(super) fn with_current_reads(self: Arc<Self>) -> Arc<Self> {
+        Arc::new(Self {
+            fence: self.fence.clone(),
+            is_backfill: self.is_backfill,
+            is_current: true,
+            parent: Some(Arc::clone(self.parent.as_ref().unwrap_or(&self))),
+            ..Self::plain(&self.scheduler, self.authorization.clone())
+        })
+    }
+
+    /// Returns the position of this request. The first call gives it the revision that its client
+    /// has `claimed`.
+    pub fn track_position(&self, claimed: u64) -> &Position {
+        self.position.get_or_init(|| Arc::new(Position::new(claimed)))
+    }
+
+    /// Returns whether [`LocalStore::track_position`] has been called.
+    pub fn has_position(&self) -> bool {
+        self.position.get().is_some()
+    }
+
+    fn own_position(&self) -> Option<&Arc<Position>> {
+        self.parent.as_deref().unwrap_or(self).position.get()
+    }
+
+    /// Returns the position of this store's request or, for a store of the application, that of the
+    /// handler which calls it.
+    pub(super) fn position(&self) -> Option<Arc<Position>> {
+        let of_handler = || HANDLER_STORE.try_with(|it| it.position.get().cloned()).ok()?;
+        self.own_position().cloned().or_else(of_handler)
+    }
+
+    pub(super) fn reads_locally(&self) -> bool {
+        !self.is_current && self.own_position().is_some_and(|position| position.reads_locally())
+    }
+
+    pub(super) fn record_read(&self, revision: u64) {
+        if let Some(position) = self.position() {
+            position.record_read(revision);
+        }
+    }
+
+    pub(super) fn check_fence(&self, view: &State) -> Result<(), Problem> {
+        match &self.fence {
+            Some(fence) if view.holds_lock(&fence.lock, fence.token) != Some(true) => {
+                Err(Problem::new(Code::LockLost, "this instance of the job has lost its lock"))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Returns the typed interface to this backend.

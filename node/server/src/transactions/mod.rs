@@ -9,8 +9,9 @@
 //! tx.put("stock", &(stock - 1));
 //! ```
 //!
-//! 1. An [`attempt`] takes a linearizable view, and serves all reads of the closure from it. The
-//!    closure's writes are only collected. If there are none, the transaction is complete.
+//! 1. An [`attempt`] takes the node's own [`view`], without asking the leader, and serves all reads of
+//!    the closure from it. The closure's writes are only collected. If there are none, the node must
+//!    [`confirm`] that the reads were current, which completes the transaction.
 //! 2. The [`read_set`] becomes conditions: "`stock` is unchanged since the view".
 //! 3. The [`commit`] sends the conditions and the writes as one command. The state machine applies
 //!    the writes only if every condition holds, so the transaction takes effect at that log entry.
@@ -28,21 +29,24 @@
 //! Every call of a `Store` enters at [`backend`], on a [`local_store`]. Those outside a transaction go
 //! to [`read`], [`write`](mod@write) and [`watch`], and [`convert`] translates their arguments.
 //! [`once`] adds the record of an exactly-once request to a commit, and [`setup`] makes calls wait
-//! instead of fail while the application starts.
+//! instead of fail while the application starts. [`position`] keeps local reads from going back in time.
 //!
 //! # Known shortcomings
-//! All busy keys of a cluster take turns with each other. A transaction that writes takes one round trip more
-//! than a put, for its view.
+//! All busy keys of a cluster take turns with each other. A closure that only reads runs twice if its
+//! keys change meanwhile.
 
 mod attempt;
 mod backend;
 mod commit;
+mod confirm;
 mod convert;
 pub mod local_store;
 mod once;
+pub mod position;
 mod read;
 mod read_set;
 pub mod scheduler;
 mod setup;
+mod view;
 mod watch;
 mod write;

@@ -20,16 +20,20 @@ impl LocalStore {
         key: String,
         is_local: bool,
     ) -> Result<Option<Entry<Bytes>>, Problem> {
-        let (caller, range) = (self.caller().await?, KeyRange::single(&key));
-        let record = read_view(&caller, &range, is_local, None).await?.pin(&key);
+        let caller = self.caller().await?;
+        let range = KeyRange::single(&key);
+        let record = self.authorized_view(&caller, &range, is_local, None).await?.pin(&key);
         read_entry(&caller, key, record).await
     }
 
     pub(super) async fn list(&self, page: PageRequest) -> Result<Page, Problem> {
         let (caller, request) = (self.caller().await?, &to_range_request(&page));
         let store = caller.store().await?;
+        // Any view that includes a past revision has the same contents for it.
+        let is_local = page.is_local || request.revision.is_some();
         let scan_permit = caller.admit_scan(request).await?;
-        let view = read_view(&caller, &request.range, page.is_local, request.revision).await?;
+        let view =
+            self.authorized_view(&caller, &request.range, is_local, request.revision).await?;
         let read = |view: View| async move {
             let page = store.range(view, request.clone()).await?;
             let size = ResultSize::unpaced(page_bytes(request, &page));
@@ -37,24 +41,30 @@ impl LocalStore {
         };
         let (page, _reservation) = caller.read_and_reserve(view, read).await?;
         drop(scan_permit);
+        if !is_local {
+            // After a wait for memory, the page is from a newer view.
+            self.record_read(page.revision);
+        }
         read_entries(&caller, request, page).await
     }
-}
 
-/// Returns a view in which the caller may read `range`.
-pub(super) async fn read_view(
-    caller: &Caller,
-    range: &KeyRange,
-    is_local: bool,
-    revision: Option<u64>,
-) -> Result<View, Problem> {
-    // Any view that includes a past revision has the same contents for it.
-    let is_local = is_local || revision.is_some();
-    let consistency = if is_local { Consistency::Local } else { Consistency::Linearizable };
-    let (view, _) =
-        setup::retry_during_setup(&caller.node, || caller.read(consistency, revision)).await?;
-    caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
-    Ok(view)
+    /// Returns a view in which the caller may read `range`.
+    pub(super) async fn authorized_view(
+        &self,
+        caller: &Caller,
+        range: &KeyRange,
+        is_local: bool,
+        revision: Option<u64>,
+    ) -> Result<View, Problem> {
+        let view = if is_local {
+            let read = || caller.read(Consistency::Local, revision);
+            setup::retry_during_setup(&caller.node, read).await?.0
+        } else {
+            self.read_view(caller).await?
+        };
+        caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
+        Ok(view)
+    }
 }
 
 pub(super) async fn read_entry<K>(

@@ -68,6 +68,17 @@ fn is_unchanged(view: &State, range: KeyRange) -> Condition {
     Condition { key: range.start, predicate }
 }
 
+/// Returns whether `reads` of the view at `revision` have the same results in the later `view`.
+pub(super) fn is_unchanged_in(view: &State, reads: &ReadSet, revision: u64) -> bool {
+    // An import may give a key another value with the same revision, but it compacts the history.
+    view.compacted_revision() <= revision
+        && reads.keys.iter().all(|(key, read)| view.get(key).map(|it| it.revision) == *read)
+        && reads.ranges.iter().all(|(read, count)| match &read.index {
+            Some(index) => view.is_index_unchanged(index, &to_range(read), revision, *count),
+            None => view.is_unchanged(&to_range(read), revision, *count),
+        })
+}
+
 /// Returns the keys whose writers can cause a conflict. For an index, that is its whole table.
 pub(super) fn read_keys_of(reads: &ReadSet) -> Result<Vec<KeyRange>, Problem> {
     let keys = reads.keys.iter().map(|(key, _)| Ok(KeyRange::single(key)));

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -17,7 +17,7 @@ use crate::request::problem::Problem;
 use crate::request::streams::StreamPermit;
 use crate::transactions::convert::{key_text, new_entry};
 use crate::transactions::local_store::LocalStore;
-use crate::transactions::read::read_view;
+use crate::transactions::position::Position;
 
 /// Maximum number of events read from the history at once. They keep inline values in memory.
 const EVENT_BATCH_MAX: usize = 64;
@@ -30,13 +30,14 @@ impl LocalStore {
     ) -> Result<Changes, Problem> {
         let (caller, range) = (self.caller().await?, KeyRange::prefix(prefix));
         let permit = caller.node.streams.acquire(caller.principal_name())?;
-        let revision = read_view(&caller, &range, false, None).await?.revision();
+        let revision = self.authorized_view(&caller, &range, false, None).await?.revision();
         let watch = LocalWatch {
             watcher: open_watcher(&caller, range, EventId::end_of(after.unwrap_or(revision)))
                 .await?,
             access_changes: self.authorization.changes(&caller.node).boxed(),
             node: self.scheduler.node.clone(),
             authorization: self.authorization.clone(),
+            position: self.position(),
             events: VecDeque::new(),
             _permit: permit,
         };
@@ -51,6 +52,8 @@ struct LocalWatch {
     authorization: Authorization,
     access_changes: BoxStream<'static, ()>,
     watcher: Watcher,
+    /// A handler may wait for an event, and then respond with it.
+    position: Option<Arc<Position>>,
     /// The events that were read but not delivered.
     events: VecDeque<hearthdb_raft::Event>,
     _permit: StreamPermit,
@@ -77,6 +80,9 @@ impl LocalWatch {
             self.events.retain(|event| !event.key.is_internal());
             if let Some(event) = self.events.pop_front() {
                 let (name, revision) = (key_text(&event.key)?, event.id.revision());
+                if let Some(position) = &self.position {
+                    position.record_read(revision);
+                }
                 let Change::Put(record) = event.change else {
                     let is_expired = matches!(event.change, Change::Expired);
                     return Ok(backend::deletion(name, revision, is_expired));

@@ -12,6 +12,7 @@ use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Outcome, Problem};
 use crate::transactions::convert::{to_op, to_written};
 use crate::transactions::local_store::{LocalStore, WriteKind};
+use crate::transactions::position::Position;
 use crate::transactions::scheduler::round::Slot;
 use crate::transactions::setup;
 
@@ -50,7 +51,19 @@ impl LocalStore {
         let fences = Vec::from_iter(self.fence.clone());
         let context = WriteContext { fences, are_fences_implicit: true, ..Default::default() };
         let op = Arc::new(op);
-        let send = Box::pin(write_and_audit(caller, Arc::clone(&op), context));
+        let scheduler = Arc::clone(&self.scheduler);
+        let position = self.position();
+        let sent_op = Arc::clone(&op);
+        let send = Box::pin(async move {
+            let written = write_in_sequence(&caller, &sent_op, &context).await;
+            audit_range_deletes(&caller, &sent_op, &written);
+            if let Some(position) = position {
+                advance(&position, &caller, &written).await;
+            }
+            let written = written?;
+            scheduler.record_write(written.revision);
+            to_written(written.reply, written.revision)
+        });
         let write = async {
             match slot {
                 Some(slot) => slot.submit(op, read_keys, send).await,
@@ -61,15 +74,18 @@ impl LocalStore {
     }
 }
 
-async fn write_and_audit(
-    caller: Caller,
-    op: Arc<Op>,
-    context: WriteContext,
-) -> Result<Written, Problem> {
-    let written = write_in_sequence(&caller, &op, &context).await;
-    audit_range_deletes(&caller, &op, &written);
-    let written = written?;
-    to_written(written.reply, written.revision)
+/// Even a write that is refused shows its client something of the state.
+async fn advance(position: &Position, caller: &Caller, written: &Result<CommittedWrite, Problem>) {
+    match written {
+        Ok(written) => position.record_write(written.revision),
+        // This refusal has no revision. Without a leader, it is still the better error to return.
+        Err(problem) if problem.code() == Code::Duplicate => {
+            if let Ok(view) = Box::pin(caller.linearizable_view()).await {
+                position.record_write(view.revision());
+            }
+        }
+        Err(_) => {}
+    }
 }
 
 /// Audits a transaction whose range deletes have removed keys, or may have.

@@ -11,6 +11,7 @@ mod tests;
 
 use std::any::type_name;
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::fmt::{Display, Write};
 use std::ops::{Bound, RangeBounds};
 
@@ -108,7 +109,16 @@ pub(crate) fn key_text<K>(prefix: &str, name: &impl ToName<K>) -> String {
 
 /// Accepts only the text that the name is encoded as, so that the name leads back to this key.
 pub(crate) fn decode_name<K: Name>(key: &str, prefix_bytes: usize) -> Result<K> {
-    let decode = |text| K::parse_name(text).filter(|name| key_text::<K>("", name) == text);
+    thread_local!(static BUFFER: Cell<String> = const { Cell::new(String::new()) });
+    let is_encoded_as = |name: &K, text: &str| {
+        let mut encoded = BUFFER.take();
+        encoded.clear();
+        name.append_name(&mut encoded);
+        let is_equal = encoded == text;
+        BUFFER.set(encoded);
+        is_equal
+    };
+    let decode = |text| K::parse_name(text).filter(|name| is_encoded_as(name, text));
     key.get(prefix_bytes..).and_then(decode).ok_or_else(|| {
         let detail = format!(
             "the key {key:?} does not end with a name of the type {}. Move or delete it",

@@ -2,7 +2,8 @@
 //!
 //! An attempt reads a [`snapshot`] and collects a [`write_set`]. Its commit is one command, which
 //! the state machine applies only if every read would still have the same result. The transaction
-//! therefore takes effect at that command or, if it writes nothing, at its snapshot.
+//! therefore takes effect at that command or, if it writes nothing, at a current snapshot in which
+//! its reads are valid.
 
 pub(crate) mod enqueue;
 mod index_scan;
@@ -52,9 +53,13 @@ impl Transaction {
         key: impl Into<Key<T, K>>,
     ) -> Result<Option<T>> {
         let key = key.into().into_text()?;
+        self.writes.lock().check()?;
+        if self.writes.lock().change(&key).is_none() {
+            return self.snapshot.get_value(key).await;
+        }
         let json = self.get_json(&key).await?;
         let value = json.as_ref().map(|json| decode(&key, json));
-        self.writes.lock().record_reads([(key, json)]);
+        self.writes.lock().record_read(key, json);
         value.transpose()
     }
 
@@ -78,7 +83,7 @@ impl Transaction {
         V: Serialize + ?Sized,
     {
         let key = key.into();
-        let Some(stored) = self.writes.lock().read_value(key.as_str()) else {
+        let Some(stored) = self.value_to_update(key.as_str()) else {
             return self.replace(key, value);
         };
         let json = update::<T, V>(&stored, value).map(|update| {
@@ -123,6 +128,7 @@ impl Transaction {
         names: impl Bounds<K, Value: ToName<K>>,
     ) -> Result<u64> {
         let range = bounded(KeyRange::prefix(table.into().into_prefix()?), names)?;
+        self.writes.lock().is_attempted = true;
         // The commit validates the count, which bounds the time that it takes to apply.
         let count = self.count_range(range.clone()).await?;
         if count > 0 {
@@ -148,12 +154,28 @@ impl Transaction {
         Ok(entry.map(|entry| entry.value))
     }
 
+    /// Returns the value that the closure has read for `key`, if it has read the key.
+    fn value_read(&self, key: &str) -> Option<Option<Bytes>> {
+        self.snapshot.returned_value(key).or_else(|| self.writes.lock().recorded_value(key))
+    }
+
+    /// Returns the current value of `key`, if the closure has read the key.
+    fn value_to_update(&self, key: &str) -> Option<Bytes> {
+        let read = self.value_read(key)?;
+        match self.writes.lock().change(key) {
+            None => read,
+            Some(Change::Put(value, _)) => Some(value),
+            Some(Change::Delete | Change::Add(_)) => None,
+        }
+    }
+
     fn put_json(&self, key: Result<String>, json: Result<Bytes>) -> TransactionPut<'_> {
+        let has_read = key.as_ref().is_ok_and(|key| self.value_read(key).is_some());
         let mut previous_expiry = Expiry::Keep;
         self.write(|writes| {
             let key = key.clone()?;
             previous_expiry = writes.expiry(&key);
-            let expiry = if writes.has_read(&key) { previous_expiry } else { Expiry::Never };
+            let expiry = if has_read { previous_expiry } else { Expiry::Never };
             writes.push(key, Change::Put(json?, expiry))
         });
         TransactionPut { tx: self, key: key.unwrap_or_default(), previous_expiry }

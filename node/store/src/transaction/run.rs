@@ -1,8 +1,10 @@
 //! Runs the closure of a transaction until an attempt is valid.
 
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -67,9 +69,9 @@ impl Store {
     /// # Ok(()) }
     /// ```
     ///
-    /// After a conflict, `body` runs again, and it may be cancelled at any `await`. It must therefore
-    /// have no effect outside the transaction. A closure that writes nothing has no conflicts and
-    /// adds no log entry. Every call on a `Store` fails within it.
+    /// `body` runs again if what it has read was out of date, and it may be cancelled at any `await`.
+    /// It must therefore have no effect outside the transaction. A closure that writes nothing adds
+    /// no log entry, and runs at most twice. Every call on a `Store` fails within it.
     ///
     /// Each run uses a clone of `body`, so it cannot change outer variables, and what it moves must
     /// be `Clone`.
@@ -88,7 +90,15 @@ impl Store {
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
-        self.run(None, body).await
+        self.run(Progress::start(), body).await
+    }
+
+    /// Like [`Store::transact`], for a `body` that writes nothing. It runs only once.
+    pub(crate) async fn read_snapshot<R, F>(&self, body: F) -> Result<R>
+    where
+        F: AsyncFnOnce(&Transaction) -> Result<R> + Clone,
+    {
+        self.run(Progress { is_read_only: true, ..Progress::start() }, body).await
     }
 
     /// Replaces a value with the result of `change`, and returns that. This is a
@@ -104,7 +114,8 @@ impl Store {
         T: Serialize + DeserializeOwned,
     {
         let key = key.into();
-        self.run(Some(key.as_str().to_owned()), async move |tx| {
+        let progress = Progress { key: Some(key.as_str().to_owned()), ..Progress::start() };
+        self.run(progress, async move |tx| {
             let value = change(tx.get(key.clone()).await?)?;
             tx.put(key, &value);
             Ok(value)
@@ -112,29 +123,23 @@ impl Store {
         .await
     }
 
-    /// The retry loop of every transaction. `key` is one that `body` is going to write.
-    async fn run<R, E, F>(&self, key: Option<String>, body: F) -> Result<R, E>
+    /// The retry loop of every transaction.
+    async fn run<R, E, F>(&self, mut progress: Progress, body: F) -> Result<R, E>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
         let backend = self.backend()?;
-        let mut progress = Progress {
-            started: Instant::now(),
-            conflicts: 0,
-            run_time: Duration::ZERO,
-            key,
-            refusals: 0,
-            busy_key: None,
-        };
         let mut deadline = None;
         loop {
             let snapshot = Snapshot::new(Arc::clone(backend).begin(progress.clone()).await?);
             let tx = Transaction { snapshot, writes: <_>::default() };
             let started = Instant::now();
+            // A panic may be due to a stale snapshot, like any other result.
+            let run = AssertUnwindSafe(IN_CLOSURE.scope((), body.clone()(&tx))).catch_unwind();
             let result = tokio::select! {
                 biased;
-                result = IN_CLOSURE.scope((), body.clone()(&tx)) => Some(result),
+                result = run => Some(result),
                 () = tx.snapshot.abandoned() => None,
                 () = run_time_exceeded(&tx.snapshot) => return Err(too_slow().into()),
             };
@@ -143,9 +148,16 @@ impl Store {
             let is_last = deadline.is_some_and(|deadline| deadline < Instant::now());
             let last_reads = is_last.then(|| tx.snapshot.describe_reads());
             if let Some(result) = result {
-                match tx.finish(result.is_ok()).await? {
-                    CommitOutcome::Committed => return result,
+                let should_commit = matches!(result, Ok(Ok(_)));
+                match tx.finish(should_commit, progress.key.is_some()).await? {
+                    CommitOutcome::Committed => {
+                        return result.unwrap_or_else(|panic| resume_unwind(panic));
+                    }
                     CommitOutcome::Conflict => {}
+                    CommitOutcome::Stale => {
+                        progress.has_caught_up = true;
+                        continue;
+                    }
                     CommitOutcome::Busy(key) => {
                         progress.refusals += 1;
                         progress.busy_key = key;
@@ -163,11 +175,12 @@ impl Store {
 
 impl Transaction {
     /// Ends the attempt. Even an error of the closure is valid only if its reads are.
-    async fn finish(self, should_commit: bool) -> Result<CommitOutcome> {
+    async fn finish(self, should_commit: bool, is_update: bool) -> Result<CommitOutcome> {
         let Self { snapshot, writes } = self;
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
         let loss = writes.loss.take();
+        let is_write = is_update || writes.is_attempted;
         match writes.into_operations() {
             Ok(operations)
                 if should_commit && (!operations.is_empty() || snapshot.has_once_record()) =>
@@ -182,8 +195,8 @@ impl Transaction {
                 }
                 result
             }
-            Ok(_) => snapshot.validate().await,
-            Err(error) => match snapshot.validate().await? {
+            Ok(_) => snapshot.validate(is_write).await,
+            Err(error) => match snapshot.validate(true).await? {
                 CommitOutcome::Committed => Err(error),
                 outcome => Ok(outcome),
             },

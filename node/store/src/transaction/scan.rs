@@ -86,16 +86,11 @@ impl Transaction {
 
 impl Source for &Transaction {
     fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
-        Box::pin(async move {
-            let has_values = request.projection == Projection::Entries;
-            let entries = self.scan_range(request, limit).await?;
-            if has_values {
-                let values =
-                    entries.iter().map(|entry| (entry.name.clone(), Some(entry.value.clone())));
-                self.writes.lock().record_reads(values);
-            }
-            Ok(entries)
-        })
+        Box::pin(self.scan_range(request, limit))
+    }
+
+    fn record_listed(&self, entries: Vec<Entry<Bytes>>) {
+        self.writes.lock().record_listed(entries);
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {

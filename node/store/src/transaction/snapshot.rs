@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
 use hearthdb_api::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
 };
 use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use crate::backend::{
@@ -17,6 +17,7 @@ use crate::backend::{
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
+use crate::value::decode;
 use crate::{Entry, Result};
 
 /// The memory that an attempt needs for a read, besides the key and the value.
@@ -33,9 +34,21 @@ pub(super) struct Snapshot {
     reading: Arc<()>,
 }
 
+struct KeyRead {
+    entry: Option<UnnamedEntry>,
+    /// Whether the closure has received the value. A count or a job reads keys for itself.
+    is_returned: bool,
+}
+
+impl KeyRead {
+    fn revision(&self) -> Option<u64> {
+        self.entry.as_ref().map(|entry| entry.revision)
+    }
+}
+
 #[derive(Default)]
 struct Reads {
-    keys: BTreeMap<String, Option<UnnamedEntry>>,
+    keys: BTreeMap<String, KeyRead>,
     /// The number of keys in each range.
     ranges: BTreeMap<KeyRange, u64>,
     bytes: usize,
@@ -76,7 +89,7 @@ impl Snapshot {
     }
 
     /// Returns the result of a read, or never if it has ended the attempt.
-    async fn read<T>(&self, name: &str, read: BoxFuture<'_, Result<T>>) -> Result<T> {
+    async fn read<T>(&self, name: &str, read: impl Future<Output = Result<T>>) -> Result<T> {
         // Reads from memory never wait, so a loop of them could not be cancelled.
         tokio::task::consume_budget().await;
         let _reading = Arc::clone(&self.reading);
@@ -96,12 +109,40 @@ impl Snapshot {
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>> {
-        if let Some(entry) = self.reads.lock().keys.get(key) {
-            return Ok(entry.clone());
+        let entry = self.fetch(key).await?;
+        let read = KeyRead { entry: entry.clone(), is_returned: false };
+        self.reads.lock().keys.entry(key.to_owned()).or_insert(read);
+        Ok(entry)
+    }
+
+    /// Reads a key for the closure.
+    pub(super) async fn get_value<T: DeserializeOwned>(&self, key: String) -> Result<Option<T>> {
+        let entry = self.fetch(&key).await?;
+        let value = entry.as_ref().map(|entry| decode(&key, &entry.value));
+        self.reads.lock().keys.insert(key, KeyRead { entry, is_returned: true });
+        value.transpose()
+    }
+
+    /// Returns the JSON that [`Snapshot::get_value`] has decoded for `key`, if it was called.
+    pub(super) fn returned_value(&self, key: &str) -> Option<Option<Bytes>> {
+        let reads = self.reads.lock();
+        let read = reads.keys.get(key).filter(|read| read.is_returned)?;
+        Some(read.entry.as_ref().map(|entry| entry.value.clone()))
+    }
+
+    /// Reads a key, which the caller must record.
+    async fn fetch(&self, key: &str) -> Result<Option<UnnamedEntry>> {
+        if let Some(read) = self.reads.lock().keys.get(key) {
+            return Ok(read.entry.clone());
         }
-        let entry = self.read(key, self.attempt.get(key)).await?;
+        let get = async {
+            match self.attempt.try_get(key) {
+                Some(entry) => Ok(entry),
+                None => self.attempt.get(key).await,
+            }
+        };
+        let entry = self.read(key, get).await?;
         self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
-        self.reads.lock().keys.insert(key.to_owned(), entry.clone());
         Ok(entry)
     }
 
@@ -125,7 +166,11 @@ impl Snapshot {
             page.entries.iter().try_for_each(|it| self.charge(it.name.len() + it.value.len()))?;
             (request.offset, request.after) = (0, page.entries.last().map(|it| it.name.clone()));
             has_more = page.has_more;
-            entries.extend(page.entries);
+            if entries.is_empty() {
+                entries = page.entries;
+            } else {
+                entries.extend(page.entries);
+            }
         }
         let count = offset + entries.len() as u64;
         match entries.last() {
@@ -151,7 +196,7 @@ impl Snapshot {
     pub(super) fn describe_reads(&self) -> String {
         let reads = self.reads.lock();
         let mut keys = Vec::from_iter(&reads.keys);
-        keys.sort_by_key(|(_, entry)| entry.as_ref().map(|entry| entry.revision));
+        keys.sort_by_key(|(_, read)| read.revision());
         let keys = keys.iter().rev().map(|(key, _)| format!("{key:?}"));
         let ranges = reads.ranges.keys().map(|range| format!("a list of {:?}", range.subject()));
         let names = reads.refused.iter().cloned().chain(ranges.take(NAMED_READS_MAX));
@@ -161,7 +206,7 @@ impl Snapshot {
     /// Returns the most recently written key that was read, or else the prefix of a range.
     pub(super) fn newest_read(&self) -> Option<String> {
         let reads = self.reads.lock();
-        let newest = reads.keys.iter().max_by_key(|it| it.1.as_ref().map(|entry| entry.revision));
+        let newest = reads.keys.iter().max_by_key(|(_, read)| read.revision());
         newest.map(|it| it.0).or(reads.ranges.keys().next().map(|range| &range.prefix)).cloned()
     }
 
@@ -175,15 +220,19 @@ impl Snapshot {
             Ok(commit) => self.attempt.commit(commit).await,
             // The excess may be due to writes that never commit.
             Err(_) if self.attempt.is_speculative() => Ok(CommitOutcome::Conflict),
+            Err(_) if self.attempt.needs_confirmation(true) => self.attempt.confirm(None).await,
             Err(error) => Err(error),
         }
     }
 
-    /// Checks that the reads were valid at some moment of the transaction.
-    pub(super) async fn validate(self) -> Result<CommitOutcome> {
+    /// Checks that the reads were valid at some moment of the transaction. It `is_write` if the closure
+    /// has tried to change anything.
+    pub(super) async fn validate(self, is_write: bool) -> Result<CommitOutcome> {
         self.reads.lock().once_record = None;
         if self.attempt.is_speculative() {
             self.commit(Vec::new(), BTreeSet::new()).await
+        } else if self.attempt.needs_confirmation(is_write) {
+            self.attempt.confirm(self.reads.into_inner().into_read_set()).await
         } else {
             Ok(CommitOutcome::Committed)
         }
@@ -191,12 +240,19 @@ impl Snapshot {
 }
 
 impl Reads {
+    /// Returns `None` if a read was not recorded, because it exceeded the limit.
+    fn into_read_set(self) -> Option<ReadSet> {
+        let keys = self.keys.into_iter().map(|(key, read)| (key, read.revision()));
+        (self.bytes <= TRANSACTION_READ_BYTES_MAX)
+            .then(|| ReadSet { keys: keys.collect(), ranges: self.ranges.into_iter().collect() })
+    }
+
     fn into_commit(self, operations: Vec<Operation>, enqueued: BTreeSet<String>) -> Result<Commit> {
         let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
         check_reads(self.ranges.len())?;
         let keys: Vec<_> = (self.keys.into_iter())
             .filter(|(key, _)| !self.ranges.keys().any(|it| it.index.is_none() && it.contains(key)))
-            .map(|(key, entry)| (key, entry.map(|entry| entry.revision)))
+            .map(|(key, read)| (key, read.revision()))
             .collect();
         check_reads(keys.len() + self.ranges.len())?;
         let written = operations.iter().map(|operation| match operation {

@@ -55,10 +55,14 @@ pub(super) struct WriteSet {
     value_bytes: usize,
     /// The number of writes so far, including those that later ones have replaced.
     pub(super) count: usize,
+    /// Whether the closure has called a method that writes, even one that found nothing to change.
+    pub(super) is_attempted: bool,
     /// The keys whose only change is an enqueue.
     pub(super) enqueued: BTreeSet<String>,
-    /// The keys that the closure has read, with their values. A put of one is an update.
+    /// The keys that the closure has listed, or read after writing them, with their values.
     read_values: HashMap<String, Option<Bytes>>,
+    /// The lists that are not in `read_values` yet. A closure that only reads never needs them there.
+    listed: Vec<Vec<Entry<Bytes>>>,
     /// The first update that drops something which its type does not know.
     pub(super) loss: Option<DroppedFields>,
     /// The first invalid write, which fails the transaction.
@@ -95,15 +99,19 @@ impl WriteSet {
         })
     }
 
-    pub(super) fn record_reads(
-        &mut self,
-        values: impl IntoIterator<Item = (String, Option<Bytes>)>,
-    ) {
-        self.read_values.extend(values);
+    pub(super) fn record_listed(&mut self, entries: Vec<Entry<Bytes>>) {
+        self.listed.push(entries);
     }
 
-    pub(super) fn has_read(&self, key: &str) -> bool {
-        self.read_values.contains_key(key)
+    pub(super) fn record_read(&mut self, key: String, value: Option<Bytes>) {
+        self.read_values.insert(key, value);
+    }
+
+    /// Returns the value that was recorded for `key`, if any. It is current unless the key has a change.
+    pub(super) fn recorded_value(&mut self, key: &str) -> Option<Option<Bytes>> {
+        let listed = self.listed.drain(..).flatten();
+        self.read_values.extend(listed.map(|entry| (entry.name, Some(entry.value))));
+        self.read_values.get(key).cloned()
     }
 
     /// Returns the expiry of `key` after the writes so far.
@@ -112,16 +120,6 @@ impl WriteSet {
             Some(Change::Put(_, expiry)) => expiry,
             Some(Change::Delete) => Expiry::Never,
             Some(Change::Add(_)) | None => Expiry::Keep,
-        }
-    }
-
-    /// Returns the current value of `key`, if the closure has read the key.
-    pub(super) fn read_value(&self, key: &str) -> Option<Bytes> {
-        let read = self.read_values.get(key)?;
-        match self.change(key) {
-            None => read.clone(),
-            Some(Change::Put(value, _)) => Some(value),
-            Some(Change::Delete | Change::Add(_)) => None,
         }
     }
 
@@ -137,6 +135,7 @@ impl WriteSet {
             (_, change) => change,
         };
         self.count += 1;
+        self.is_attempted = true;
         self.enqueued.remove(&key);
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());

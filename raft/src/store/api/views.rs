@@ -10,6 +10,10 @@ use crate::store::errors::ReadError;
 use crate::store::read_barrier::FRESHNESS_REFRESH_AGE;
 use crate::store::{RaftStore, readable};
 
+/// Maximum time for which [`RaftStore::recent_view`] waits for a revision. One that is committed
+/// usually arrives within half a round trip.
+const REVISION_WAIT_MAX: Duration = Duration::from_millis(50);
+
 impl RaftStore {
     /// Returns this node's latest view without waiting, together with an upper bound on its
     /// staleness. The view may lag the cluster. The bound is `None` if this node has not confirmed
@@ -57,6 +61,25 @@ impl RaftStore {
             Some(age) if age <= age_max => readable(self.state.view()),
             _ => self.linearizable_view().await,
         }
+    }
+
+    /// Returns a view that includes `revision`, and every write that was acknowledged two seconds ago,
+    /// without asking the leader. Returns `None` if this node has no such view within 50 ms.
+    ///
+    /// From the first call, the node requests up to four read indexes a second in the background.
+    ///
+    /// # Errors
+    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    pub async fn recent_view(&self, revision: u64) -> Result<Option<View>, ReadError> {
+        if self.revision() < revision {
+            // Boxed, so that it does not enlarge the future of every read.
+            let wait = tokio::time::timeout(REVISION_WAIT_MAX, self.wait_for_revision(revision));
+            if !matches!(Box::pin(wait).await, Ok(Ok(()))) {
+                return Ok(None);
+            }
+        }
+        self.check_not_quarantined()?;
+        self.read_barrier.is_recent().then(|| readable(self.state.view())).transpose()
     }
 
     /// Returns a view that includes every write acknowledged by any node before this call began.

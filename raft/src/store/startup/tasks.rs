@@ -353,6 +353,7 @@ impl RaftStore {
             leadership.clone(),
         ));
         self.spawn(Arc::clone(&self.sessions).run_expiry(leadership.clone()));
+        self.spawn(Arc::clone(&self.read_barrier).keep_fresh());
         self.spawn(staleness::monitor(
             Arc::clone(&self.watches),
             Arc::clone(&self.read_barrier),

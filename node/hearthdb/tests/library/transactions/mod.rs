@@ -7,6 +7,7 @@ mod import;
 mod isolation;
 mod limits;
 mod model;
+mod stale_views;
 mod usage;
 mod values;
 

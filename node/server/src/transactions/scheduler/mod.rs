@@ -24,6 +24,7 @@ mod queue;
 pub(super) mod round;
 pub mod turns;
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -71,6 +72,8 @@ pub struct Scheduler {
     busy_keys: BusyKeys,
     arbiter: Arbiter,
     retries: IntCounter,
+    /// The newest revision in the responses to this node's writes.
+    written_revision: AtomicU64,
 }
 
 impl Scheduler {
@@ -88,7 +91,16 @@ impl Scheduler {
             busy_keys: BusyKeys::default(),
             arbiter: Arbiter::default(),
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
+            written_revision: AtomicU64::new(0),
         }))
+    }
+
+    pub(super) fn record_write(&self, revision: u64) {
+        self.written_revision.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    pub(super) fn written_revision(&self) -> u64 {
+        self.written_revision.load(Ordering::Relaxed)
     }
 
     /// Waits until an attempt should begin. Returns its slot, or `None` if it runs alone.
