@@ -24,7 +24,7 @@ POOL_TRIAL_SECONDS = 1.5
 
 def compare(bed, options):
     if options.flush_ms:
-        bed.delay_flushes(options.flush_ms)
+        bed.preload("slow_flush", f"FLUSH_US={round(options.flush_ms * 1000)}")
     standbys = 0 if options.no_standbys else 2
     connections = services.INSTANCES * sum(options.pool) + 10
     postgres = services.Postgres(bed, options.postgres or find_postgres(), standbys, connections)

@@ -18,7 +18,8 @@ FLAGS = [
 
 def endurance(bed, options):
     bed.environment["VERSUS_WORKER"] = "1"
-    hearth = start_hearth(bed, FLAGS)
+    program = "on-hearth" if options.system_allocator else "on-hearth-mimalloc"
+    hearth = start_hearth(bed, FLAGS, program)
     print("Memory and disk are the means of the nodes.")
     print_header(["minute"], [*HEADINGS, "waiting jobs", "anonymous MiB", "RSS MiB", "disk MiB"])
     results = []

@@ -28,7 +28,9 @@ def measure(service, route, seconds, clients=64, during=lambda: None):
 
     `during` is called under load. With 0 seconds, the load ends when it returns.
     """
-    arguments = map(str, [route, seconds, clients, service.posts, *service.addresses])
+    # A single client of a local read must use a follower or a standby.
+    addresses = service.addresses[:: -1 if route.startswith("local-") else 1]
+    arguments = map(str, [route, seconds, clients, service.posts, *addresses])
     command = [service.bed.programs / "load", *arguments]
     cpu_before = cpu_seconds(service)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load:

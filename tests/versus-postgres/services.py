@@ -17,7 +17,7 @@ from testbed import Testbed, wait_until
 
 # As in src/lib.rs.
 SEED_POSTS = 50_000
-MONEY = 10_000_000
+MONEY = 10_000_000_000
 AGE_NAMES = 1_000
 PAGE_ROWS = 20
 
@@ -74,10 +74,10 @@ def wait_for_route(addresses, path):
     wait_until(f"{path} on {addresses}", lambda: [call(address, path) for address in addresses])
 
 
-def start_nodes(bed, program, flags_by_node):
+def start_nodes(bed, program, flags_by_node, round_trip_ms=0):
     """Returns the process IDs and the API addresses of a ready cluster."""
     api, peers = bed.free_addresses(len(flags_by_node)), bed.free_addresses(len(flags_by_node))
-    members = ",".join(f"n{node}={peer}" for node, peer in enumerate(peers))
+    members = ",".join(f"n{n}={bed.distant(peer, round_trip_ms)}" for n, peer in enumerate(peers))
     pids = []
     for node, flags in enumerate(flags_by_node):
         command = [bed.programs / program, f"--name=n{node}", f"--data-dir=data-{api[node]}"]
@@ -87,10 +87,11 @@ def start_nodes(bed, program, flags_by_node):
     return pids, api
 
 
-def start_hearth(bed, flags=()):
+def start_hearth(bed, flags=(), program="on-hearth", round_trip_ms=0):
     """Starts and seeds the application on three nodes."""
     addresses = bed.free_addresses(INSTANCES)
-    pids, api = start_nodes(bed, "on-hearth", [[f"--app-listen={it}", *flags] for it in addresses])
+    flags_by_node = [[f"--app-listen={address}", *flags] for address in addresses]
+    pids, api = start_nodes(bed, program, flags_by_node, round_trip_ms)
     wait_for_route(addresses, "/empty")
     service = Service(bed, "Hearth", addresses, pids, api)
     call(addresses[0], "/seed/users", "POST")
@@ -113,19 +114,30 @@ def start_in_memory(bed):
     return Service(bed, "in memory", addresses, pids, posts=SEED_POSTS, is_shared=False)
 
 
-class Postgres:
-    """A primary that serves all queries. With standbys, a commit waits for two disks."""
+def connection_string(address):
+    host, port = address.split(":")
+    return f"host={host} port={port} user=app dbname=postgres"
 
-    def __init__(self, bed, programs, standbys=2, connections_max=100):
+
+class Postgres:
+    """A primary and its standbys, with which a commit waits for two disks.
+
+    Server N shares a machine with instance N of the service. The machines are `round_trip_ms` apart.
+    """
+
+    def __init__(self, bed, programs, standbys=2, connections_max=100, round_trip_ms=0):
         self.bed, self.programs, self.pids = bed, Path(programs).resolve(), []
         # PostgreSQL refuses to run as root.
         self.user = "nobody" if os.getuid() == 0 else None
-        directory = bed.directory / "postgres"
+        port = bed.free_port()
+        directory = bed.directory / f"postgres-{port}"
         directory.mkdir()
         if self.user:
             shutil.chown(directory, self.user)
-        primary, port = directory / "primary", bed.free_port()
-        self.connection = f"host=127.0.0.1 port={port} user=app dbname=postgres"
+        primary = directory / "primary"
+        self.connection = connection_string(f"127.0.0.1:{port}")
+        self.distant_connection = connection_string(bed.distant(f"127.0.0.1:{port}", round_trip_ms))
+        self.standby_connections = []
         self.run("initdb", "-D", primary, "-Uapp", "-Atrust", "-EUTF8", "--locale=C", "--no-sync")
         with open(primary / "postgresql.conf", "a") as file:
             print(f"{POSTGRES_SETTINGS}max_connections = {connections_max}", file=file)
@@ -135,10 +147,19 @@ class Postgres:
         wait_until("PostgreSQL", lambda: self.query("select"))
         for number in range(standbys):
             data = directory / f"standby-{number}"
-            self.run("pg_basebackup", "-d", self.connection, "-D", data, "-RN", "-cfast")
-            self.start(data, bed.free_port())
+            self.run("pg_basebackup", "-d", self.distant_connection, "-D", data, "-RN", "-cfast")
+            standby_port = bed.free_port()
+            self.start(data, standby_port)
+            self.standby_connections.append(connection_string(f"127.0.0.1:{standby_port}"))
         count = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
         wait_until("the standbys", lambda: self.query(count) == str(standbys))
+
+    def connections(self, instance):
+        """Returns the connection strings of the primary, and of the nearest server."""
+        if instance == 0:
+            return [self.connection, self.connection]
+        nearest = self.standby_connections[instance - 1 : instance] or [self.distant_connection]
+        return [self.distant_connection, *nearest]
 
     def start(self, data, port):
         command = [self.programs / "postgres", "-D", data, "-p", str(port)]
@@ -165,8 +186,8 @@ def start_on_postgres(postgres, pool_sizes=(8,)):
     for size in pool_sizes:
         addresses, pids = bed.free_addresses(INSTANCES), list(postgres.pids)
         for instance, address in enumerate(addresses):
-            command = [bed.programs / "on-postgres", address, postgres.connection, str(size)]
-            pids.append(bed.start(command, instance))
+            command = [bed.programs / "on-postgres", address, *postgres.connections(instance)]
+            pids.append(bed.start([*command, str(size)], instance))
         wait_for_route(addresses, "/empty")
         name = f"PostgreSQL, pool of {size}"
         services.append(replace(shared, name=name, addresses=addresses, pids=pids))

@@ -67,13 +67,21 @@ class Testbed(contextlib.ExitStack):
                 print(f"The servers' log ends with:\n{log[-4000:]}", file=sys.stderr)
         return super().__exit__(kind, error, traceback)
 
-    def delay_flushes(self, delay_ms):
-        """Slows the disk for the processes that start from now on."""
-        library = self.directory / "slow_flush.so"
-        command = ["cc", "-shared", "-fPIC", f"-DFLUSH_US={round(delay_ms * 1000)}"]
-        subprocess.run([*command, "-o", library, HERE / "slow_flush.c"], check=True)
+    def preload(self, name, definition):
+        """Compiles NAME.c with a macro, and preloads it in the processes that start from now on."""
+        library = self.directory / f"{name}.so"
+        command = ["cc", "-O2", "-shared", "-fPIC", f"-D{definition}"]
+        subprocess.run([*command, "-o", library, HERE / f"{name}.c"], check=True)
         library.chmod(0o755)
         self.environment["LD_PRELOAD"] = str(library)
+
+    def distant(self, address, round_trip_ms):
+        """Returns an address that leads to `address`, with this round-trip time."""
+        if not round_trip_ms:
+            return address
+        [proxy] = self.free_addresses(1)
+        self.start([self.programs / "delay", proxy, address, str(round_trip_ms)])
+        return proxy
 
     def free_port(self):
         for port in self.ports:

@@ -17,7 +17,7 @@ pub const TOPICS: i64 = 100;
 pub const USERS: i64 = 10_000;
 /// The number of authors with seed posts. It is a prime, so that every topic has many of them.
 pub const SEED_AUTHORS: i64 = 9_973;
-pub const SEED_BALANCE: i64 = 1_000;
+pub const SEED_BALANCE: i64 = 1_000_000;
 pub const AGE_NAMES: i64 = 1_000;
 pub const BODY_BYTES: usize = 200;
 pub const PAGE_ROWS: usize = 20;

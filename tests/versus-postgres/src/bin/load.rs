@@ -5,8 +5,8 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{LazyLock, Once};
 use std::time::{Duration, Instant};
 
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -18,6 +18,8 @@ use versus_postgres::{AGE_NAMES, BODY_BYTES, BoxError, TOPICS, USERS};
 const USAGE: &str = "usage: load ROUTE SECONDS CLIENTS POSTS ADDRESS... \
     With 0 seconds, it runs until standard input ends";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// With this exponent, the first account has 38 % of the samples, and the first ten have 77 %.
+const ZIPF_EXPONENT: f64 = 1.5;
 
 static IS_OVER: AtomicBool = AtomicBool::new(false);
 static FIRST_FAILURE: Once = Once::new();
@@ -77,7 +79,8 @@ async fn run_client(route: String, address: String, posts: i64) -> io::Result<Re
     let (random, mut results) = (RandomState::new(), Results::default());
     let mut connection = Connection::open(&address).await?;
     while !IS_OVER.load(Relaxed) {
-        let request = request(&route, &address, posts, random.hash_one(results.latencies.len()));
+        let random = random.hash_one(results.latencies.len());
+        let request = request(&route, &address, posts, random, &connection.position);
         let start = Instant::now();
         let outcome = timeout(REQUEST_TIMEOUT, connection.call(&request)).await;
         results.latencies.push(start.elapsed());
@@ -91,12 +94,12 @@ async fn run_client(route: String, address: String, posts: i64) -> io::Result<Re
 }
 
 /// Returns the text of a request. Any route that is not listed is a path to get.
-fn request(route: &str, address: &str, posts: i64, random: u64) -> String {
+fn request(route: &str, address: &str, posts: i64, random: u64, position: &str) -> String {
     let (first, second) = (i64::from(random as u32), (random >> 32) as i64);
     let (user, topic, name) = (first % USERS, second % TOPICS, first % AGE_NAMES);
-    let (mut header, mut body) = (String::new(), String::new());
+    let (mut header, mut body) = (position.to_owned(), String::new());
     let line = match route {
-        "get" => format!("GET /get/{}", first % posts),
+        "get" | "local-get" => format!("GET /{route}/{}", first % posts),
         "insert" => {
             let text = "x".repeat(BODY_BYTES);
             body = format!(
@@ -104,10 +107,14 @@ fn request(route: &str, address: &str, posts: i64, random: u64) -> String {
             );
             "POST /insert".to_owned()
         }
-        "page" => format!("GET /page/{topic}"),
+        "page" | "local-page" => format!("GET /{route}/{topic}"),
         "transfer" => {
             let other_user = (user + 1 + second % (USERS - 1)) % USERS;
             format!("POST /transfer/{user}/{other_user}")
+        }
+        "zipf" => {
+            let (from, to) = zipf_pair(random);
+            format!("POST /transfer/{from}/{to}")
         }
         "hot" | "hot-add" => format!("POST /{route}"),
         "age-put" => {
@@ -128,23 +135,53 @@ fn request(route: &str, address: &str, posts: i64, random: u64) -> String {
     )
 }
 
+/// Returns two different accounts, each from a Zipf distribution.
+fn zipf_pair(mut random: u64) -> (usize, usize) {
+    static CUMULATIVE: LazyLock<Vec<f64>> = LazyLock::new(|| {
+        let sums = (1..=USERS).scan(0.0, |sum, rank| {
+            *sum += (rank as f64).powf(-ZIPF_EXPONENT);
+            Some(*sum)
+        });
+        sums.collect()
+    });
+    let total = CUMULATIVE[CUMULATIVE.len() - 1];
+    let sample = |bits: u32| {
+        let point = total * f64::from(bits) / 2_f64.powi(32);
+        CUMULATIVE.partition_point(|sum| *sum < point)
+    };
+    loop {
+        let (from, to) = (sample(random as u32), sample((random >> 32) as u32));
+        if from != to {
+            return (from, to);
+        }
+        random = RandomState::new().hash_one(random);
+    }
+}
+
 /// A connection, with the buffers of its last response.
 struct Connection {
     tcp: BufReader<TcpStream>,
     head: String,
     body: Vec<u8>,
+    /// The last `Hearth-Position` header with its line end, which the next request returns.
+    position: String,
 }
 
 impl Connection {
     async fn open(address: &str) -> io::Result<Self> {
         let tcp = TcpStream::connect(address).await?;
         tcp.set_nodelay(true)?;
-        Ok(Self { tcp: BufReader::new(tcp), head: String::new(), body: Vec::new() })
+        Ok(Self {
+            tcp: BufReader::new(tcp),
+            head: String::new(),
+            body: Vec::new(),
+            position: String::new(),
+        })
     }
 
     /// Fails with the text of the response unless its status is 2xx.
     async fn call(&mut self, request: &str) -> io::Result<()> {
-        let Self { tcp, head, body } = self;
+        let Self { tcp, head, body, position } = self;
         tcp.write_all(request.as_bytes()).await?;
         head.clear();
         while tcp.read_line(head).await? > "\r\n".len() {}
@@ -152,6 +189,10 @@ impl Connection {
             .lines()
             .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok())
             .ok_or_else(|| io::Error::other(format!("no content-length in {head:?}")))?;
+        if let Some(line) = head.split_inclusive('\n').find(|it| it.starts_with("hearth-position"))
+        {
+            line.clone_into(position);
+        }
         body.resize(body_bytes, 0);
         tcp.read_exact(body).await?;
         if !head.starts_with("HTTP/1.1 2") {

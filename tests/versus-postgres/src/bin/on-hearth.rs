@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use axum::extract::Path;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use hearth::{App, Code, Error, Index, Job, Key, Once, Queue, Result, Store, Table};
+use hearth::{App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Store, Table};
 use versus_postgres::{PAGE_ROWS, PageRow, Post, SEED_BALANCE, Totals, USERS, new_id};
 
 const AUTHORS: Table<String, i64> = Table::new("authors/");
@@ -32,12 +32,15 @@ struct TaggedPost {
 
 const TAGGED_POSTS: Table<TaggedPost, i64> = Table::new("posts/");
 
-fn main() -> ExitCode {
+pub fn main() -> ExitCode {
     let router = Router::new()
         .route("/empty", get(async || ()))
         .route("/get/{id}", get(by_id))
         .route("/insert", post(insert))
         .route("/page/{topic}", get(page))
+        // An application would add the layer to its whole router.
+        .route("/local-get/{id}", get(by_id).layer(LocalReads::new()))
+        .route("/local-page/{topic}", get(page).layer(LocalReads::new()))
         .route("/transfer/{from}/{to}", post(transfer))
         .route("/hot", post(hot))
         .route("/hot-add", post(hot_add))

@@ -32,11 +32,17 @@ type Result<T, E = Failure> = std::result::Result<T, E>;
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let args = Vec::from_iter(std::env::args());
-    let [_, address, connection, pool_size] = args.as_slice() else {
-        return Err("usage: on-postgres ADDRESS CONNECTION_STRING POOL_SIZE".into());
+    let [_, address, primary, nearest, pool_size] = args.as_slice() else {
+        return Err("usage: on-postgres ADDRESS PRIMARY NEAREST_SERVER POOL_SIZE".into());
     };
-    let pool = Pool::builder(Manager::new(connection.parse()?, NoTls)).max_size(pool_size.parse()?);
+    let pool = |connection: &str| -> Result<Pool, BoxError> {
+        let manager = Manager::new(connection.parse()?, NoTls);
+        Ok(Pool::builder(manager).max_size(pool_size.parse()?).build()?)
+    };
     let router = Router::new()
+        .route("/local-get/{id}", get(by_id))
+        .route("/local-page/{topic}", get(page))
+        .with_state(pool(nearest)?)
         .route("/empty", get(async || ()))
         .route("/get/{id}", get(by_id))
         .route("/insert", post(insert))
@@ -48,7 +54,7 @@ async fn main() -> Result<(), BoxError> {
         .route("/age/{name}", get(list_ages))
         .route("/seed", post(seed))
         .route("/totals", get(totals))
-        .with_state(pool.build()?);
+        .with_state(pool(primary)?);
     serve(address, router).await
 }
 
