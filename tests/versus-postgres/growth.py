@@ -1,5 +1,6 @@
 """Measures Hearth as its data grows: with many rows, during an index build, and short of cache."""
 
+import contextlib
 import os
 import re
 import time
@@ -11,6 +12,7 @@ from measurement import (
     HEADINGS,
     MIB,
     cells,
+    cpu_seconds,
     measure,
     measure_in_turns,
     memory_bytes,
@@ -27,6 +29,8 @@ INDEX_POSTS = 1_000_000
 INDEX_TIMEOUT_SECONDS = 1800
 # The approximate size of a post's JSON.
 POST_BYTES = 256
+# Nodes that use less of a core than this have finished their background work.
+IDLE_CPU_SHARE = 0.1
 # With less room than this, the nodes' own growth could exhaust the cgroup.
 CACHE_BYTES_MIN = 512 * MIB
 
@@ -42,6 +46,10 @@ def growth(bed, options):
     grow(hearth, min(INDEX_POSTS, options.posts))
     measure_index_build(hearth, options)
     grow(hearth, options.posts)
+    measure_routes(hearth, options, baseline)
+    # The load has written several times the data, which may have evicted the values.
+    read_value_files(bed)
+    print("\nThe values are now in the page cache, as they would be after use.")
     measure_routes(hearth, options, baseline)
 
     values_bytes = INSTANCES * hearth.posts * POST_BYTES
@@ -64,7 +72,23 @@ def grow(hearth, posts):
     seed_posts(hearth, posts)
     os.sync()
     print(f"\nGrew to {hearth.posts:,} posts in {time.monotonic() - start:.0f} s.", end=" ")
+    loaded = time.monotonic()
+    wait_until("the checkpoints after the load", lambda: is_idle(hearth), INDEX_TIMEOUT_SECONDS)
+    print(f"The nodes were idle {time.monotonic() - loaded:.0f} s later.", end=" ")
     print(f"Anonymous RSS: {memory_bytes(hearth, 'RssAnon') // INSTANCES // MIB:,} MiB per node.")
+
+
+def is_idle(hearth, seconds=3):
+    before = cpu_seconds(hearth)
+    time.sleep(seconds)
+    return cpu_seconds(hearth) - before < IDLE_CPU_SHARE * seconds
+
+
+def read_value_files(bed):
+    for path in bed.directory.glob("data-*/state/values-*"):
+        # The nodes delete files meanwhile.
+        with contextlib.suppress(FileNotFoundError):
+            path.read_bytes()
 
 
 def measure_routes(hearth, options, baseline=None):

@@ -9,30 +9,25 @@ use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
 use crate::transactions::attempt::LocalAttempt;
-use crate::transactions::confirm::confirm;
 use crate::transactions::convert::{to_range, to_txn_op};
 use crate::transactions::local_store::WriteKind;
 use crate::transactions::read_set::{read_keys_of, to_conditions};
 use crate::transactions::scheduler::Scheduler;
-use crate::transactions::view::Freshness;
 use crate::transactions::{once, setup};
 
 pub(super) async fn commit(
     mut attempt: LocalAttempt,
     commit: Commit,
 ) -> Result<CommitOutcome, Problem> {
-    let checked = check(&mut attempt, &commit).await;
-    let fits_indexes = attempt.store.is_backfill
-        || !attempt.awaits_indexes.load(Ordering::Relaxed)
-            && check_indexes(&attempt.caller, &commit).await.is_ok();
-    let is_doubtful =
-        checked.is_err() || !fits_indexes || attempt.lacks_index.load(Ordering::Relaxed);
-    if is_doubtful && attempt.freshness == Freshness::Recent {
-        // On a current view, the closure may write something else.
-        return Box::pin(confirm(attempt, None)).await;
-    }
-    checked?;
-    if !fits_indexes {
+    authorize(&mut attempt.caller, &commit).await?;
+    if attempt.store.is_backfill {
+        let store = attempt.caller.store().await?;
+        for (key, json) in puts(&commit) {
+            attempt.caller.node.indexes.check_backfill_put(store, key, json)?;
+        }
+    } else if attempt.awaits_indexes.load(Ordering::Relaxed)
+        || check_indexes(&attempt.caller, &commit).await.is_err()
+    {
         // The wait may be long, so it must hold neither a view nor a slot.
         let caller = attempt.into_caller();
         setup::wait_for_indexes(&caller.node).await;
@@ -46,22 +41,6 @@ pub(super) async fn commit(
     send(attempt, commit).await
 }
 
-/// Fails if the commit would be refused for a reason that waiting does not remove.
-async fn check(attempt: &mut LocalAttempt, commit: &Commit) -> Result<(), Problem> {
-    authorize(&mut attempt.caller, commit).await?;
-    let caller = &attempt.caller;
-    if attempt.store.is_backfill {
-        let store = caller.store().await?;
-        for (key, json) in puts(commit) {
-            caller.node.indexes.check_backfill_put(store, key, json)?;
-        }
-    }
-    match attempt.once_key.get() {
-        Some(key) if commit.once_record.is_some() => once::check_capacity(caller, key).await,
-        _ => Ok(()),
-    }
-}
-
 /// Returns a busy key that `commit` both reads and writes. Two such commits would conflict.
 fn busy_key(scheduler: &Scheduler, commit: &Commit) -> Option<String> {
     let is_written = |key: &str| {
@@ -73,9 +52,6 @@ fn busy_key(scheduler: &Scheduler, commit: &Commit) -> Option<String> {
 
 /// Fails unless the principal may make every write. New jobs are written as the application.
 async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> {
-    if caller.authorization.is_application() {
-        return Ok(());
-    }
     for operation in &commit.operations {
         let keys = written_keys(operation);
         if matches!(operation, Operation::Put { key, .. } if commit.enqueued.contains(key)) {
@@ -118,7 +94,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     drop((view, permit));
     caller.pace(cost).await?;
     if let Some(key) = once_key.into_inner() {
-        once::add_record(&mut txn, key, once_record, caller.node.timeouts.once_window);
+        once::add_record(&caller, &mut txn, key, once_record).await?;
     }
     match store.send(caller, Op::Txn(txn), kind, slot, read_keys).await {
         Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
