@@ -14,9 +14,12 @@ use hearthdb_testkit::http::{Client, Reply};
 use hearthdb_testkit::seed;
 use rand::RngExt;
 use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::{client, config, empty_app, on_stale_follower, read_indexes, start, wait_until};
+use crate::{
+    client, config, empty_app, on_stale_follower, read_indexes, serving, start, wait_until,
+};
 
 #[derive(Serialize, Deserialize)]
 struct Counter {
@@ -76,6 +79,12 @@ fn app() -> App {
             let own = own.clone();
             async move |path| read(own, path).await
         };
+        let spawned_write = {
+            let own = own.clone();
+            async move |Path(name): Path<String>| {
+                tokio::spawn(async move { increment(&own, &name).await.map(Json) }).await.unwrap()
+            }
+        };
         let own_write =
             async move |Path(name): Path<String>| increment(&own, &name).await.map(Json);
         let write =
@@ -90,7 +99,8 @@ fn app() -> App {
             .route("/own/{way}/{name}", get(own_read))
             .route("/write/{name}", any(write))
             .route("/role/write/{name}", post(write).route_layer(Role::Write))
-            .route("/own/write/{name}", post(own_write))
+            .route("/own/write/{name}", get(own_write))
+            .route("/spawned/write/{name}", post(spawned_write))
             .route("/duplicate/{name}", post(duplicate))
             .route("/", get(()));
         Ok(app.serve(router.layer(LocalReads::new())))
@@ -179,7 +189,8 @@ async fn every_response_that_shows_a_state_advances_the_position() {
         ("POST /write", "hearth_write"),
         ("GET /write", "hearth_write"),
         ("POST /role/write", "hearth_write"),
-        ("POST /own/write", "hearth_write"),
+        ("GET /own/write", "hearth_write"),
+        ("POST /spawned/write", "hearth_write"),
         ("POST /duplicate", "hearth_write"),
         ("GET /get", "hearth_read"),
         ("GET /index", "hearth_read"),
@@ -227,6 +238,87 @@ async fn a_false_position_gets_a_current_read_and_is_replaced() {
         assert_eq!(cookie_names(&reply), ["hearth_read", "hearth_write"], "{position}");
         let revision = store.get(COUNTERS.key("a")).await.unwrap().unwrap().revision;
         assert_eq!(reply.header("hearth-position"), format!("{revision:012x}-{tag}"));
+    }
+}
+
+#[tokio::test]
+async fn a_store_is_linearizable_after_its_handler() {
+    let (sender, mut stores) = mpsc::unbounded_channel();
+    let export = move |store: Store| async move { sender.send(store).unwrap() };
+    let router = Router::new().route("/", get(export)).layer(LocalReads::new());
+    let cluster = start(3, serving(router), &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    client(&cluster, follower).send_ok("GET /", "").await;
+    let read = stores.recv().await.unwrap().get(COUNTERS.key("a")).into_future();
+    let writer = cluster.store(leader);
+    let entry = on_stale_follower(&cluster, follower, increment(&writer, "a"), read).await;
+    assert!(entry.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn the_store_of_another_cluster_does_not_change_the_position() {
+    let other = start(1, empty_app, &[]).await;
+    let other_store = other.store(0);
+    let handler = async move || increment(&other_store, "a").await.map(drop);
+    let router = Router::new().route("/", get(handler)).layer(LocalReads::new());
+    let cluster = start(1, serving(router), &[]).await;
+    let reply = client(&cluster, 0).send("GET /", &[], "").await;
+    assert_eq!((reply.status, cookie_names(&reply).len()), (200, 0));
+}
+
+#[cfg(feature = "etcd")]
+#[tokio::test]
+async fn a_new_permission_reveals_nothing_that_was_deleted_before_it() {
+    use serde_json::{Value, json};
+
+    /// `ann:pw`, and the bounds of `other/` and `counters/`, in Base64.
+    const ANN: [(&str, &str); 1] = [("authorization", "Basic YW5uOnB3")];
+    const OTHER: [&str; 2] = ["b3RoZXIv", "b3RoZXIw"];
+    const SECRET: [&str; 2] = ["Y291bnRlcnMv", "Y291bnRlcnMw"];
+
+    let cluster = start(3, app, &["--etcd-listen=127.0.0.1:0"]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let url = crate::api(&cluster, leader).cluster_status().await.unwrap().etcd_url.unwrap();
+    let etcd = Client::new(url.strip_prefix("http://").unwrap().parse().unwrap()).patient();
+    let token = RefCell::new(String::new());
+    let call = async |path: &str, body: Value| {
+        let token = token.borrow().clone();
+        let headers = Vec::from_iter((!token.is_empty()).then_some(("authorization", &*token)));
+        let reply = etcd.send(&format!("POST /v3/auth/{path}"), &headers, body).await;
+        assert_eq!(reply.status, 200, "{path}: {reply}");
+        reply.json().unwrap()
+    };
+    let grant = async |[key, end]: [&str; 2]| {
+        let permission = json!({"permType": "READ", "key": key, "range_end": end});
+        call("role/grant", json!({"name": "reader", "perm": permission})).await
+    };
+    call("role/add", json!({"name": "reader"})).await;
+    grant(OTHER).await;
+    for (user, role) in [("root", "root"), ("ann", "reader")] {
+        call("user/add", json!({"name": user, "password": "pw"})).await;
+        call("user/grant", json!({"user": user, "role": role})).await;
+    }
+    call("enable", json!({})).await;
+    let login = call("authenticate", json!({"name": "root", "password": "pw"})).await;
+    token.replace(login["token"].as_str().unwrap().to_owned());
+
+    let writer = cluster.store(leader);
+    let ann = client(&cluster, follower);
+    for way in ["get", "list", "index", "closure"] {
+        let line = format!("GET /role/{way}/a");
+        increment(&writer, "a").await.unwrap();
+        assert_eq!(ann.send(&line, &ANN, "").await.status, 403, "{way}");
+        let delete_and_grant = async {
+            writer.delete(COUNTERS.key("a")).await.unwrap();
+            grant(SECRET).await
+        };
+        let read = ann.send(&line, &ANN, "");
+        let reply = on_stale_follower(&cluster, follower, delete_and_grant, read).await;
+        assert_eq!(reply.text(), "0", "{way}");
+        call("role/revoke", json!({"role": "reader", "key": SECRET[0], "range_end": SECRET[1]}))
+            .await;
     }
 }
 

@@ -54,7 +54,8 @@ const COOKIE_ATTRIBUTES: &str = "Max-Age=600; Path=/; HttpOnly; SameSite=Lax";
 /// These stay linearizable:
 /// - requests with an unsafe method, such as `POST`, unless [`LocalReads::for_all_methods`] is set;
 /// - a transaction that calls a method that writes, or has `Once`;
-/// - reads through `store.current()`, or through a `Store` that the handler has not extracted.
+/// - reads through `store.current()`, or through a `Store` that the handler has not extracted;
+/// - reads after the handler has returned, as in a stream or a WebSocket.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LocalReads {
     is_for_all_methods: bool,
@@ -104,12 +105,13 @@ where
     }
 
     fn call(&mut self, request: Request) -> Self::Future {
+        let is_safe = request.method().is_safe();
         // Outside a node, the store is remote and its reads are current.
         let tracked = Exchange::of(request.extensions()).ok().and_then(|exchange| {
             let is_outermost = !exchange.store.has_position();
             let claimed = claimed_revision(request.headers(), cluster_tag(exchange));
             let position = exchange.store.track_position(claimed);
-            if self.layer.is_for_all_methods || request.method().is_safe() {
+            if self.layer.is_for_all_methods || is_safe {
                 position.allow_local_reads();
             }
             is_outermost.then(|| (Arc::clone(exchange), claimed))
@@ -117,11 +119,15 @@ where
         let response = self.inner.call(request);
         Box::pin(async move {
             let mut response = response.await?.into_response();
-            if let Some((exchange, claimed)) = tracked
-                && let Some(cluster) = cluster_tag(&exchange)
-            {
+            if let Some((exchange, claimed)) = tracked {
                 let position = exchange.store.track_position(claimed);
-                add_position(response.headers_mut(), position, claimed, cluster);
+                position.end_local_reads();
+                if !is_safe {
+                    exchange.store.include_writes_of_node();
+                }
+                if let Some(cluster) = cluster_tag(&exchange) {
+                    add_position(response.headers_mut(), position, claimed, cluster);
+                }
             }
             Ok(response)
         })

@@ -12,7 +12,7 @@ use crate::request::admission::Work;
 use crate::request::budget::Permit;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
-use crate::request::problem::Problem;
+use crate::request::problem::{Code, Problem};
 use crate::transactions::convert::{key_text, new_entry, to_range, to_range_request};
 use crate::transactions::local_store::LocalStore;
 use crate::transactions::read::{page_bytes, read_entries, read_entry};
@@ -41,8 +41,6 @@ pub(super) struct LocalAttempt {
     pub(super) started: Instant,
     /// The number of pending writes that were read.
     pub(super) pending_reads: AtomicUsize,
-    /// Whether a query has failed because its index is not ready, which no read set records.
-    pub(super) lacks_index: AtomicBool,
     /// Whether a query of the setup came too early. The commit then waits, without the view, and
     /// makes the closure run again.
     pub(super) awaits_indexes: AtomicBool,
@@ -81,19 +79,15 @@ impl LocalAttempt {
             permit,
             started: Instant::now(),
             pending_reads: 0.into(),
-            lacks_index: false.into(),
             awaits_indexes: false.into(),
             once_key: OnceLock::new(),
         })
     }
 
-    /// A local read may be stale, but not the reason why a write is omitted or a query fails.
+    /// A local read may be stale, but not the reason why a write is omitted.
     pub(super) fn needs_confirmation(&self, is_write: bool) -> bool {
         self.freshness == Freshness::Recent
-            && (is_write
-                || self.once_key.get().is_some()
-                || self.lacks_index.load(Ordering::Relaxed)
-                || !self.store.reads_locally())
+            && (is_write || self.once_key.get().is_some() || !self.store.reads_locally())
     }
 
     /// Ends the attempt, and releases its view.
@@ -102,7 +96,16 @@ impl LocalAttempt {
     }
 
     async fn authorize_read(&self, range: &KeyRange) -> Result<(), Problem> {
-        self.caller.authorization.require(&self.caller.node, Action::Read, "key", range).await
+        let Caller { node, authorization, .. } = &self.caller;
+        authorization.require(node, Action::Read, "key", range).await?;
+        // A new permission must not reveal what was deleted before it was granted.
+        if self.freshness == Freshness::Recent
+            && !authorization.is_application()
+            && !Arc::ptr_eq(&self.view.policy, &self.caller.store().await?.policy())
+        {
+            return Err(Problem::new(Code::PreconditionFailed, "the permissions have changed"));
+        }
+        Ok(())
     }
 
     /// Serves the common case of [`LocalAttempt::get`]: the application reads a value from memory.
@@ -159,7 +162,6 @@ impl LocalAttempt {
     ) -> Result<RangePage, Problem> {
         self.authorize_read(&KeyRange::prefix(index.prefix())).await?;
         let Some(page) = self.view.index_range(index.name(), request) else {
-            self.lacks_index.store(true, Ordering::Relaxed);
             if !self.store.is_backfill && setup::needs_indexes(&self.caller.node, &self.view) {
                 self.awaits_indexes.store(true, Ordering::Relaxed);
             }

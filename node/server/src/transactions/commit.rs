@@ -1,5 +1,6 @@
 //! Commits an attempt: checks its writes, and sends them in one command with its read set.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hearthdb_raft::{Action, KeyRange, Op, QUEUE_PREFIX, Txn};
@@ -7,15 +8,39 @@ use hearthdb_store::backend::{Commit, CommitOutcome, Operation};
 
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
-use crate::request::problem::{Code, Problem};
+use crate::request::problem::{Code, Outcome, Problem};
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::convert::{to_range, to_txn_op};
 use crate::transactions::local_store::WriteKind;
 use crate::transactions::read_set::{read_keys_of, to_conditions};
 use crate::transactions::scheduler::Scheduler;
+use crate::transactions::view::Freshness;
 use crate::transactions::{once, setup};
 
 pub(super) async fn commit(
+    attempt: LocalAttempt,
+    commit: Commit,
+) -> Result<CommitOutcome, Problem> {
+    let store = Arc::clone(&attempt.store);
+    let freshness = attempt.freshness;
+    match check_and_send(attempt, commit).await {
+        // On a current view, the closure may write something else, or find its request applied.
+        Err(problem) if freshness == Freshness::Recent && may_depend_on_stale_reads(&problem) => {
+            Box::pin(async { store.current_view(&store.caller().await?).await }).await?;
+            Ok(CommitOutcome::Stale)
+        }
+        result => result,
+    }
+}
+
+/// Most refusals, such as those of a quota, precede the validation of the reads. A duplicate follows it,
+/// and an outage or overload does not depend on the command.
+fn may_depend_on_stale_reads(problem: &Problem) -> bool {
+    problem.outcome() == Outcome::NotApplied
+        && !matches!(problem.code(), Code::Duplicate | Code::NoLeader | Code::Overloaded)
+}
+
+async fn check_and_send(
     mut attempt: LocalAttempt,
     commit: Commit,
 ) -> Result<CommitOutcome, Problem> {
@@ -52,6 +77,9 @@ fn busy_key(scheduler: &Scheduler, commit: &Commit) -> Option<String> {
 
 /// Fails unless the principal may make every write. New jobs are written as the application.
 async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> {
+    if caller.authorization.is_application() {
+        return Ok(());
+    }
     for operation in &commit.operations {
         let keys = written_keys(operation);
         if matches!(operation, Operation::Put { key, .. } if commit.enqueued.contains(key)) {

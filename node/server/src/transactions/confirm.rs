@@ -5,7 +5,6 @@
 //! without another round trip, and constant writes cannot starve it.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use hearthdb_raft::{Key, State};
 use hearthdb_store::backend::{CommitOutcome, ReadSet};
@@ -19,7 +18,7 @@ pub(super) async fn confirm(
     attempt: LocalAttempt,
     reads: Option<ReadSet>,
 ) -> Result<CommitOutcome, Problem> {
-    let LocalAttempt { store, caller, view, permit: _permit, once_key, lacks_index, .. } = attempt;
+    let LocalAttempt { store, caller, view, permit: _permit, once_key, .. } = attempt;
     let once_revision = |view: &State| Some(view.get(once_key.get().map(Key::as_ref)?)?.revision);
     let applied_index = view.applied_index();
     let revision = view.revision();
@@ -33,8 +32,7 @@ pub(super) async fn confirm(
     store.check_fence(&current)?;
     let is_valid = reads.is_some_and(|reads| {
         current.applied_index() == applied_index
-            || !lacks_index.load(Ordering::Relaxed)
-                && Arc::ptr_eq(&current.policy, &policy)
+            || Arc::ptr_eq(&current.policy, &policy)
                 && once_revision(&current) == old_once_revision
                 && is_unchanged_in(&current, &reads, revision)
     });

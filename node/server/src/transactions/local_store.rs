@@ -111,6 +111,15 @@ impl LocalStore {
         self.position.get().is_some()
     }
 
+    /// Advances the position past every write that this node has sent. A handler may have left its
+    /// write to another task, whose store knows nothing of the request.
+    pub fn include_writes_of_node(&self) {
+        let revision = self.scheduler.written_revision();
+        if let Some(position) = self.position.get().filter(|it| revision > it.required()) {
+            position.record_write(revision);
+        }
+    }
+
     fn own_position(&self) -> Option<&Arc<Position>> {
         self.parent.as_deref().unwrap_or(self).position.get()
     }
@@ -118,8 +127,15 @@ impl LocalStore {
     /// Returns the position of this store's request or, for a store of the application, that of the
     /// handler which calls it.
     pub(super) fn position(&self) -> Option<Arc<Position>> {
-        let of_handler = || HANDLER_STORE.try_with(|it| it.position.get().cloned()).ok()?;
-        self.own_position().cloned().or_else(of_handler)
+        // The handler may run on a node of another cluster in this process.
+        let of_handler = |handler: &Arc<Self>| {
+            handler
+                .position
+                .get()
+                .filter(|_| Arc::ptr_eq(&handler.scheduler, &self.scheduler))
+                .cloned()
+        };
+        self.own_position().cloned().or_else(|| HANDLER_STORE.try_with(of_handler).ok()?)
     }
 
     pub(super) fn reads_locally(&self) -> bool {

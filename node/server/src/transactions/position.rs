@@ -36,6 +36,11 @@ impl Position {
         self.reads_locally.store(true, Ordering::Relaxed);
     }
 
+    /// Makes the reads of whatever outlives the handler linearizable, such as those of a WebSocket.
+    pub fn end_local_reads(&self) {
+        self.reads_locally.store(false, Ordering::Relaxed);
+    }
+
     pub(super) fn reads_locally(&self) -> bool {
         self.reads_locally.load(Ordering::Relaxed)
     }

@@ -56,13 +56,18 @@ impl LocalStore {
         is_local: bool,
         revision: Option<u64>,
     ) -> Result<View, Problem> {
+        let authorize = || caller.authorization.require(&caller.node, Action::Read, "key", range);
+        if is_local || self.reads_locally() {
+            // A new permission must not reveal what was deleted before it was granted.
+            authorize().await?;
+        }
         let view = if is_local {
             let read = || caller.read(Consistency::Local, revision);
             setup::retry_during_setup(&caller.node, read).await?.0
         } else {
             self.read_view(caller).await?
         };
-        caller.authorization.require(&caller.node, Action::Read, "key", range).await?;
+        authorize().await?;
         Ok(view)
     }
 }

@@ -141,7 +141,7 @@ impl Store {
                 biased;
                 result = run => Some(result),
                 () = tx.snapshot.abandoned() => None,
-                () = run_time_exceeded(&tx.snapshot) => return Err(too_slow().into()),
+                () = run_time_exceeded(&tx.snapshot) => Some(Ok(Err(too_slow().into()))),
             };
             progress.run_time = started.elapsed();
             progress.busy_key = tx.snapshot.newest_read();

@@ -52,6 +52,8 @@ struct Reads {
     /// The number of keys in each range.
     ranges: BTreeMap<KeyRange, u64>,
     bytes: usize,
+    /// Whether a read has failed. It is not recorded, although the closure may have acted on its error.
+    is_incomplete: bool,
     /// The key or prefix whose read has ended the attempt.
     refused: Option<String>,
     /// The new record of an exactly-once request, which was read as absent.
@@ -99,13 +101,14 @@ impl Snapshot {
             self.abandoned.notify_one();
             return std::future::pending().await;
         }
-        result
+        result.inspect_err(|_| self.reads.lock().is_incomplete = true)
     }
 
     fn charge(&self, bytes: usize) -> Result<()> {
         let mut reads = self.reads.lock();
         reads.bytes += READ_OVERHEAD_BYTES + bytes;
         check_limit("bytes read", reads.bytes, TRANSACTION_READ_BYTES_MAX)
+            .inspect_err(|_| reads.is_incomplete = true)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>> {
@@ -118,9 +121,10 @@ impl Snapshot {
     /// Reads a key for the closure.
     pub(super) async fn get_value<T: DeserializeOwned>(&self, key: String) -> Result<Option<T>> {
         let entry = self.fetch(&key).await?;
-        let value = entry.as_ref().map(|entry| decode(&key, &entry.value));
-        self.reads.lock().keys.insert(key, KeyRead { entry, is_returned: true });
-        value.transpose()
+        // The read is recorded first, because decoding may panic.
+        let mut reads = self.reads.lock();
+        let read = reads.keys.entry(key).insert_entry(KeyRead { entry, is_returned: true });
+        read.get().entry.as_ref().map(|entry| decode(read.key(), &entry.value)).transpose()
     }
 
     /// Returns the JSON that [`Snapshot::get_value`] has decoded for `key`, if it was called.
@@ -216,6 +220,9 @@ impl Snapshot {
         operations: Vec<Operation>,
         enqueued: BTreeSet<String>,
     ) -> Result<CommitOutcome> {
+        if self.must_repeat() {
+            return self.attempt.confirm(None).await;
+        }
         match self.reads.into_inner().into_commit(operations, enqueued) {
             Ok(commit) => self.attempt.commit(commit).await,
             // The excess may be due to writes that never commit.
@@ -229,22 +236,27 @@ impl Snapshot {
     /// has tried to change anything.
     pub(super) async fn validate(self, is_write: bool) -> Result<CommitOutcome> {
         self.reads.lock().once_record = None;
-        if self.attempt.is_speculative() {
+        if self.must_repeat() {
+            self.attempt.confirm(None).await
+        } else if self.attempt.is_speculative() {
             self.commit(Vec::new(), BTreeSet::new()).await
         } else if self.attempt.needs_confirmation(is_write) {
-            self.attempt.confirm(self.reads.into_inner().into_read_set()).await
+            self.attempt.confirm(Some(self.reads.into_inner().into_read_set())).await
         } else {
             Ok(CommitOutcome::Committed)
         }
     }
+
+    /// Returns whether the snapshot may be stale in a way that no validation would notice.
+    fn must_repeat(&self) -> bool {
+        self.reads.lock().is_incomplete && self.attempt.needs_confirmation(true)
+    }
 }
 
 impl Reads {
-    /// Returns `None` if a read was not recorded, because it exceeded the limit.
-    fn into_read_set(self) -> Option<ReadSet> {
+    fn into_read_set(self) -> ReadSet {
         let keys = self.keys.into_iter().map(|(key, read)| (key, read.revision()));
-        (self.bytes <= TRANSACTION_READ_BYTES_MAX)
-            .then(|| ReadSet { keys: keys.collect(), ranges: self.ranges.into_iter().collect() })
+        ReadSet { keys: keys.collect(), ranges: self.ranges.into_iter().collect() }
     }
 
     fn into_commit(self, operations: Vec<Operation>, enqueued: BTreeSet<String>) -> Result<Commit> {

@@ -11,9 +11,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::ROWS;
+use super::{ROWS, fill};
 use crate::roles::{TOKENS, token};
-use crate::{api, client, empty_app, on_stale_follower, read_indexes, serving, start};
+use crate::{api, client, empty_app, on_stale_follower, read_indexes, serving, start, wait_until};
 
 #[derive(Serialize, Deserialize)]
 struct Seat {
@@ -167,4 +167,70 @@ async fn a_transaction_that_writes_needs_no_read_index() {
     // The node also asks in the background, and whenever it lags.
     let asked = read_indexes(&cluster, follower).await - before;
     assert!(asked < ROUNDS, "{asked} read indexes for {} transactions", 2 * ROUNDS);
+}
+
+/// Decodes only zero.
+#[derive(Serialize, Deserialize)]
+#[serde(from = "i64")]
+struct Zero(i64);
+
+impl From<i64> for Zero {
+    fn from(number: i64) -> Self {
+        assert_eq!(number, 0);
+        Self(number)
+    }
+}
+
+#[tokio::test]
+async fn a_read_that_fails_on_a_stale_view_is_repeated() {
+    let cluster = start(3, empty_app, &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let writer = cluster.store(leader);
+    let reader = cluster.store(follower);
+
+    writer.put(STOCK, &1).await.unwrap();
+    let read = reader.transact(async |tx| tx.get(Key::<Zero>::new("app/stock")).await);
+    on_stale_follower(&cluster, follower, writer.put(STOCK, &0).into_future(), read).await.unwrap();
+
+    // The closure acts on an error, which no read set records.
+    let create = async {
+        let admin = api(&cluster, leader);
+        admin.send_ok("PUT /v1/indexes/seats%2F:unique:number", "").await;
+        wait_until("the index is ready", async || writer.list(BY_NUMBER).await.is_ok()).await;
+    };
+    let write = reader.transact(async |tx| -> Result<_> {
+        let has_index = tx.list(BY_NUMBER).await.is_ok();
+        tx.put(ROWS.key(0), &i64::from(has_index));
+        Ok(has_index)
+    });
+    assert!(on_stale_follower(&cluster, follower, create, write).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_full_store_does_not_refuse_a_write_that_is_no_longer_needed() {
+    let cluster = start(3, empty_app, &["--storage-memory-bytes-max=1MiB"]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let writer = cluster.store(leader);
+    let reader = cluster.store(follower);
+    // It is filled beforehand, so that the follower is not stale for long.
+    writer.put(STOCK, &0).await.unwrap();
+    let mut rows = 0..0;
+    loop {
+        rows = rows.end..rows.end + 100;
+        if let Err(error) = fill(&writer, &ROWS, rows.clone()).await {
+            assert_eq!(error.code(), Code::StorageFull, "{error}");
+            break;
+        }
+    }
+    let create_once = reader.transact(async |tx| -> Result<_> {
+        let stock = tx.get(STOCK).await?;
+        if stock == Some(0) {
+            rows.clone().for_each(|row| _ = tx.put(ROWS.key(row), &0));
+        }
+        Ok(stock)
+    });
+    let write = writer.put(STOCK, &1).into_future();
+    assert_eq!(on_stale_follower(&cluster, follower, write, create_once).await.unwrap(), Some(1));
 }
