@@ -28,7 +28,7 @@ const MINUTE: Duration = Duration::from_secs(60);
 const PAGE: &str = r#"<form method="post" action="/links"><input name="name" placeholder="name">
 <input name="url" placeholder="https://…"> <button>Shorten</button></form>"#;
 
-// With glibc's allocator, memory keeps growing under load.
+// With glibc's allocator, lasting load can double the memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

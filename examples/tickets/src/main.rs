@@ -57,7 +57,7 @@ const SENT: Table<i64> = Table::new("sent/");
 const SEATS_PER_BUYER_MAX: u64 = 4;
 const PAGE_ENTRIES: usize = 20;
 
-// With glibc's allocator, memory keeps growing under load.
+// With glibc's allocator, lasting load can double the memory.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

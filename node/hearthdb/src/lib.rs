@@ -50,7 +50,7 @@
 //!   that panics gets a 500. One that blocks causes no election, but can delay the other handlers and
 //!   the jobs. Use `spawn_blocking`.
 //! - Only [`App::main`] changes the process. No code chooses an allocator, but a node warns of
-//!   glibc's, whose memory keeps growing under load. The tutorial sets one.
+//!   glibc's, with which lasting load can double the memory. The tutorial sets one.
 //! - The router has its own address, `app.listen`. Hearth's API, which can read and write every key,
 //!   is on `http_listen`. Both are loopback addresses by default.
 

@@ -127,7 +127,7 @@ pub trait Attempt: Send + Sync {
     /// be validated by a commit, even one without operations.
     fn is_speculative(&self) -> bool;
     /// Returns whether an attempt that commits nothing must be confirmed, because its snapshot may be
-    /// older than the transaction. It `is_write` if the closure has tried to change anything.
+    /// older than the transaction. `is_write` says whether the closure has called a write.
     fn needs_confirmation(&self, _is_write: bool) -> bool {
         false
     }
@@ -148,7 +148,7 @@ pub trait Attempt: Send + Sync {
 /// applied, and never will be.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommitOutcome {
-    /// The reads were valid, and the operations were applied.
+    /// The reads were valid, and any operations were applied.
     Committed,
     /// Another writer has changed something that the attempt has read.
     Conflict,

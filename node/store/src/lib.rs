@@ -52,8 +52,8 @@ pub use write::{Add, Delete, Put};
 /// The replicated key-value store. Values are JSON. Cloning it is cheap.
 ///
 /// Reads are linearizable: they reflect every write that was acknowledged on any node before they
-/// began. Only the layer `LocalReads` relaxes that. A write returns after a majority of the voters have synced it to disk. To read or write
-/// several keys together, use [`Store::transact`].
+/// began. Only the layer `LocalReads` relaxes that. A write returns after a majority of the voters
+/// have synced it to disk. To read or write several keys together, use [`Store::transact`].
 ///
 /// Most methods return a request that has options, and does nothing until it is awaited:
 /// `store.put(key, &value).ttl(ttl).await`. To spawn one, call `into_future`.
@@ -105,7 +105,8 @@ impl Store {
     ///
     /// Behind the layer `LocalReads`, use it for a read that must not be stale, such as the check of a
     /// login: `store.current().get(key)`. Anywhere, it keeps a long read-only
-    /// [transaction](Store::transact) from running twice, and costs one that writes a round trip.
+    /// [transaction](Store::transact) from running twice. A transaction that writes then takes one more
+    /// round trip.
     #[must_use = "this store is unchanged"]
     pub fn current(&self) -> Self {
         Self(Arc::clone(&self.0).current())

@@ -43,19 +43,13 @@ const COOKIE_ATTRIBUTES: &str = "Max-Age=600; Path=/; HttpOnly; SameSite=Lax";
 /// let router: Router = Router::new().route("/", get(show).put(change)).layer(LocalReads::new());
 /// ```
 ///
-/// **Add it to the whole router**, because it must also see the requests that write. Each response
-/// that has used the store carries the client's position, in cookies and in the header
-/// `Hearth-Position`. A client that returns either one reads its own writes, and never goes back in
-/// time, on any node.
+/// **Add it to the whole router**, because it must also see the requests that write. Responses carry the
+/// client's position, in cookies and in the header `Hearth-Position`. A client that returns either one
+/// reads its own writes, and never goes back in time, on any node.
 ///
-/// A read may miss the writes of *other* clients from the last two seconds, though usually only those
-/// of the last millisecond. A node that cannot prove this bound asks the leader, or fails.
-///
-/// These stay linearizable:
-/// - requests with an unsafe method, such as `POST`, unless [`LocalReads::for_all_methods`] is set;
-/// - a transaction that calls a method that writes, or has `Once`;
-/// - reads through `store.current()`, or through a `Store` that the handler has not extracted;
-/// - reads after the handler has returned, as in a stream or a WebSocket.
+/// A read may miss the writes of *other* clients from the last two seconds. For one that must not, use
+/// `store.current()`. Writes, and requests with a method such as `POST`, stay strictly serializable.
+/// The guide is `docs/concepts/local-reads.md` in the repository.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LocalReads {
     is_for_all_methods: bool,
@@ -112,21 +106,21 @@ where
             let claimed = claimed_revision(request.headers(), cluster_tag(exchange));
             let position = exchange.store.track_position(claimed);
             if self.layer.is_for_all_methods || is_safe {
-                position.allow_local_reads();
+                position.set_reads_locally(true);
             }
-            is_outermost.then(|| (Arc::clone(exchange), claimed))
+            is_outermost.then(|| (Arc::clone(exchange), Arc::clone(position), claimed))
         });
         let response = self.inner.call(request);
         Box::pin(async move {
             let mut response = response.await?.into_response();
-            if let Some((exchange, claimed)) = tracked {
-                let position = exchange.store.track_position(claimed);
-                position.end_local_reads();
+            if let Some((exchange, position, claimed)) = tracked {
+                // The store may outlive its handler, as in a WebSocket that goes on to write.
+                position.set_reads_locally(false);
                 if !is_safe {
                     exchange.store.include_writes_of_node();
                 }
                 if let Some(cluster) = cluster_tag(&exchange) {
-                    add_position(response.headers_mut(), position, claimed, cluster);
+                    add_position(response.headers_mut(), &position, claimed, cluster);
                 }
             }
             Ok(response)
@@ -164,7 +158,7 @@ fn claimed_revision(headers: &HeaderMap, cluster: Option<u32>) -> u64 {
 fn add_position(headers: &mut HeaderMap, position: &Position, claimed: u64, cluster: u32) {
     let Some(revision) = position.reached() else { return };
     let cookies: &[&str] = if revision < claimed {
-        // Either of them may be the false one.
+        // The claim was false, and may have come from either cookie.
         &[READ_COOKIE, WRITE_COOKIE]
     } else if position.has_written() {
         &[WRITE_COOKIE]

@@ -58,15 +58,13 @@ impl LocalAttempt {
         let node = &caller.node;
         let slot =
             setup::retry_during_setup(node, || store.scheduler.schedule(node, &progress)).await?;
-        let (permit, (view, freshness)) = match &slot {
+        let permit = if slot.is_none() { Some(caller.admit(Work::Read).await?) } else { None };
+        let (view, freshness) = match &slot {
             Some(slot) => {
                 store.record_read(slot.view.revision());
-                (None, (slot.view.clone(), Freshness::Current))
+                (slot.view.clone(), Freshness::Current)
             }
-            None => {
-                let permit = caller.admit(Work::Read).await?;
-                (Some(permit), store.attempt_view(&caller, &progress).await?)
-            }
+            None => store.attempt_view(&caller, &progress).await?,
         };
         caller.check()?;
         store.check_fence(&view)?;
@@ -84,7 +82,8 @@ impl LocalAttempt {
         })
     }
 
-    /// A local read may be stale, but not the reason why a write is omitted.
+    /// Only a local read needs none. A closure that meant to write may have refrained because of
+    /// stale data.
     pub(super) fn needs_confirmation(&self, is_write: bool) -> bool {
         self.freshness == Freshness::Recent
             && (is_write || self.once_key.get().is_some() || !self.store.reads_locally())

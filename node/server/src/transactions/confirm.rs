@@ -30,11 +30,12 @@ pub(super) async fn confirm(
     let current = store.current_view(&caller).await?;
     caller.check()?;
     store.check_fence(&current)?;
-    let is_valid = reads.is_some_and(|reads| {
-        current.applied_index() == applied_index
-            || Arc::ptr_eq(&current.policy, &policy)
-                && once_revision(&current) == old_once_revision
-                && is_unchanged_in(&current, &reads, revision)
-    });
+    let is_unchanged = |reads: &ReadSet| {
+        Arc::ptr_eq(&current.policy, &policy)
+            && once_revision(&current) == old_once_revision
+            && is_unchanged_in(&current, reads, revision)
+    };
+    let is_same_state = current.applied_index() == applied_index;
+    let is_valid = reads.is_some_and(|reads| is_same_state || is_unchanged(&reads));
     Ok(if is_valid { CommitOutcome::Committed } else { CommitOutcome::Stale })
 }

@@ -102,7 +102,7 @@ impl LocalStore {
 
     /// Returns the position of this request. The first call gives it the revision that its client
     /// has `claimed`.
-    pub fn track_position(&self, claimed: u64) -> &Position {
+    pub fn track_position(&self, claimed: u64) -> &Arc<Position> {
         self.position.get_or_init(|| Arc::new(Position::new(claimed)))
     }
 

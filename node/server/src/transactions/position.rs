@@ -31,14 +31,9 @@ impl Position {
         }
     }
 
-    /// Lets the store of the request read from its node's own copy.
-    pub fn allow_local_reads(&self) {
-        self.reads_locally.store(true, Ordering::Relaxed);
-    }
-
-    /// Makes the reads of whatever outlives the handler linearizable, such as those of a WebSocket.
-    pub fn end_local_reads(&self) {
-        self.reads_locally.store(false, Ordering::Relaxed);
+    /// Sets whether the store of the request reads from its node's own copy.
+    pub fn set_reads_locally(&self, reads_locally: bool) {
+        self.reads_locally.store(reads_locally, Ordering::Relaxed);
     }
 
     pub(super) fn reads_locally(&self) -> bool {
@@ -51,7 +46,7 @@ impl Position {
         Some(self.reached.load(Ordering::SeqCst)).filter(|revision| *revision > 0)
     }
 
-    /// Returns whether the request has sent a write, and got its response.
+    /// Returns whether the position includes a write that may be the request's own.
     pub fn has_written(&self) -> bool {
         self.has_written.load(Ordering::Relaxed)
     }

@@ -53,15 +53,15 @@ impl LocalStore {
         &self,
         caller: &Caller,
         range: &KeyRange,
-        is_local: bool,
+        ignores_staleness: bool,
         revision: Option<u64>,
     ) -> Result<View, Problem> {
         let authorize = || caller.authorization.require(&caller.node, Action::Read, "key", range);
-        if is_local || self.reads_locally() {
+        if ignores_staleness || self.reads_locally() {
             // A new permission must not reveal what was deleted before it was granted.
             authorize().await?;
         }
-        let view = if is_local {
+        let view = if ignores_staleness {
             let read = || caller.read(Consistency::Local, revision);
             setup::retry_during_setup(&caller.node, read).await?.0
         } else {

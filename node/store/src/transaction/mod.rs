@@ -128,7 +128,7 @@ impl Transaction {
         names: impl Bounds<K, Value: ToName<K>>,
     ) -> Result<u64> {
         let range = bounded(KeyRange::prefix(table.into().into_prefix()?), names)?;
-        self.writes.lock().is_attempted = true;
+        self.writes.lock().has_called_write = true;
         // The commit validates the count, which bounds the time that it takes to apply.
         let count = self.count_range(range.clone()).await?;
         if count > 0 {

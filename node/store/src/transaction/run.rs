@@ -180,7 +180,7 @@ impl Transaction {
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
         let loss = writes.loss.take();
-        let is_write = is_update || writes.is_attempted;
+        let is_write = is_update || writes.has_called_write;
         match writes.into_operations() {
             Ok(operations)
                 if should_commit && (!operations.is_empty() || snapshot.has_once_record()) =>

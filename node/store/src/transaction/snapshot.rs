@@ -232,8 +232,8 @@ impl Snapshot {
         }
     }
 
-    /// Checks that the reads were valid at some moment of the transaction. It `is_write` if the closure
-    /// has tried to change anything.
+    /// Checks that the reads were valid at some moment of the transaction. `is_write` says whether the
+    /// closure has called a write.
     pub(super) async fn validate(self, is_write: bool) -> Result<CommitOutcome> {
         self.reads.lock().once_record = None;
         if self.must_repeat() {

@@ -56,7 +56,7 @@ pub(super) struct WriteSet {
     /// The number of writes so far, including those that later ones have replaced.
     pub(super) count: usize,
     /// Whether the closure has called a method that writes, even one that found nothing to change.
-    pub(super) is_attempted: bool,
+    pub(super) has_called_write: bool,
     /// The keys whose only change is an enqueue.
     pub(super) enqueued: BTreeSet<String>,
     /// The keys that the closure has listed, or read after writing them, with their values.
@@ -135,7 +135,7 @@ impl WriteSet {
             (_, change) => change,
         };
         self.count += 1;
-        self.is_attempted = true;
+        self.has_called_write = true;
         self.enqueued.remove(&key);
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
