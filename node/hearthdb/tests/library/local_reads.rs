@@ -170,13 +170,14 @@ async fn only_local_reads_need_no_read_index() {
     let current = current.into_iter().chain(["POST /get/a", "POST /closure/a", "DELETE /index/a"]);
     for (line, is_local) in local.map(|line| (line, true)).chain(current.map(|line| (line, false)))
     {
-        let before = read_indexes(&cluster, follower).await;
-        for _ in 0..READS {
-            assert_eq!(visitor.count(&client, line).await, Some(1), "{line}");
-        }
-        // The node also asks in the background.
-        let asked = read_indexes(&cluster, follower).await - before;
-        assert_eq!(asked < READS, is_local, "{line}: {asked} read indexes");
+        let reads = async {
+            for _ in 0..READS {
+                assert_eq!(visitor.count(&client, line).await, Some(1), "{line}");
+            }
+        };
+        let (asked, background) = read_indexes(&cluster, follower, reads).await;
+        let is_expected = if is_local { asked < READS / 2 + background } else { asked >= READS };
+        assert!(is_expected, "{line}: {asked} read indexes");
     }
 }
 

@@ -27,7 +27,7 @@ mod tables;
 mod transactions;
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Router;
 use hearth::testing::Cluster;
@@ -83,9 +83,15 @@ fn client(cluster: &Cluster, node: usize) -> Client {
     Client::new(address(cluster, node)).patient()
 }
 
-/// Returns the number of times that `node` has asked the leader for a read.
-async fn read_indexes(cluster: &Cluster, node: usize) -> u64 {
-    api(cluster, node).metric("hearth_raft_read_index_duration_seconds_count").await.unwrap()
+/// Returns the number of times that `node` asks the leader for a read during `work`, and the maximum
+/// number of those that its background task can have caused.
+async fn read_indexes(cluster: &Cluster, node: usize, work: impl Future) -> (u64, u64) {
+    let api = api(cluster, node);
+    let count = async || api.metric("hearth_raft_read_index_duration_seconds_count").await.unwrap();
+    let started = Instant::now();
+    let before = count().await;
+    work.await;
+    (count().await - before, 4 * (started.elapsed().as_secs() + 1))
 }
 
 /// Runs `read` while `follower` lacks the effects of `write`, and can still read its own copy. The

@@ -156,17 +156,18 @@ async fn a_transaction_that_writes_needs_no_read_index() {
     const ROUNDS: u64 = 50;
     let cluster = start(2, serving(Router::new().route("/", post(buy))), &[]).await;
     let follower = 1 - cluster.leader().await.unwrap();
-    let before = read_indexes(&cluster, follower).await;
-    for round in 0..ROUNDS {
-        cluster.store(follower).update(STOCK, |stock| Ok(stock.unwrap_or(0) + 1)).await.unwrap();
-        let key = round.to_string();
-        let reply =
-            client(&cluster, follower).send("POST /", &[("idempotency-key", &key)], "").await;
-        assert_eq!(reply.text(), "0");
-    }
-    // The node also asks in the background, and whenever it lags.
-    let asked = read_indexes(&cluster, follower).await - before;
-    assert!(asked < ROUNDS, "{asked} read indexes for {} transactions", 2 * ROUNDS);
+    let store = cluster.store(follower);
+    let client = client(&cluster, follower);
+    let transactions = async {
+        for round in 0..ROUNDS {
+            store.update(STOCK, |stock| Ok(stock.unwrap_or(0) + 1)).await.unwrap();
+            let reply = client.send("POST /", &[("idempotency-key", &round.to_string())], "").await;
+            assert_eq!(reply.text(), "0");
+        }
+    };
+    let (asked, background) = read_indexes(&cluster, follower, transactions).await;
+    // The node also asks whenever it lags.
+    assert!(asked < ROUNDS + background, "{asked} read indexes for {} transactions", 2 * ROUNDS);
 }
 
 /// Decodes only zero.
