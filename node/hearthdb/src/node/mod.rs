@@ -123,8 +123,8 @@ pub(crate) async fn serve(
     if !cfg!(debug_assertions) && hearthdb_sys::uses_glibc_allocator() {
         tracing::warn!(
             "this program uses glibc's allocator, with which a node under lasting load can take \
-             twice the memory that its quota counts. Run `cargo add mimalloc`, and add to main.rs: \
-             #[global_allocator] static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;"
+             twice the memory that its quota counts. Run `cargo add mimalloc --features no_thp`, \
+             and add to main.rs: #[global_allocator] static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;"
         );
     }
     config::metrics::register_limit_metrics(&options, &host.registry)?;
