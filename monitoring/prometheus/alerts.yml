@@ -301,9 +301,34 @@ groups:
           summary: The queue {{ $labels.queue }} has failed jobs.
           runbook: docs/runbooks/alerts.md#hearthjobsfailed
 
+      # This is long before a job has used all of its attempts. That of a schedule never does, if the next
+      # slot replaces it.
+      - alert: HearthAttemptsFailing
+        expr: |
+          (sum by (job, queue) (increase(hearth_queue_attempts_total{outcome=~"retried|failed|superseded"}[15m])) >= 5)
+            > sum by (job, queue) (increase(hearth_queue_attempts_total{outcome="completed"}[15m]))
+          or
+          (sum by (job, queue) (increase(hearth_queue_attempts_total{outcome=~"retried|superseded"}[6h])) >= 3)
+            unless sum by (job, queue) (increase(hearth_queue_attempts_total{outcome="completed"}[6h])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Most attempts in the queue {{ $labels.queue }} fail.
+          runbook: docs/runbooks/alerts.md#hearthattemptsfailing
+
+      - alert: HearthQueuePaused
+        expr: max by (job, queue) (hearth_queue_paused) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} has been paused for over an hour.
+          runbook: docs/runbooks/alerts.md#hearthqueuepaused
+
       # The minimum ignores a node that lags behind.
       - alert: HearthQueueStalled
-        expr: min by (job, queue) (hearth_queue_overdue_seconds) > 600
+        expr: |
+          min by (job, queue) (hearth_queue_overdue_seconds) > 600
+            unless max by (job, queue) (hearth_queue_paused) > 0
         for: 5m
         labels: {severity: warning}
         annotations:

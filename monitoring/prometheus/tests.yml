@@ -503,6 +503,34 @@ tests:
               summary: The token shop expires in 1d 0h 0m 0s.
               runbook: docs/runbooks/alerts.md#hearthtokenexpiring
 
+  - name: the attempts of one queue fail, another has a few failures, and a third is paused
+    interval: 1m
+    input_series:
+      - {series: 'hearth_queue_attempts_total{node="n1", queue="mail", outcome="completed"}', values: 0+9x20 180x60}
+      - {series: 'hearth_queue_attempts_total{node="n1", queue="mail", outcome="retried"}', values: 0x20 9+9x60}
+      - {series: 'hearth_queue_attempts_total{node="n1", queue="ok", outcome="completed"}', values: 0+9x80}
+      - {series: 'hearth_queue_attempts_total{node="n1", queue="ok", outcome="retried"}', values: 0+2x80}
+      - {series: 'hearth_queue_paused{node="n1", queue="held"}', values: 1x80}
+      - {series: 'hearth_queue_overdue_seconds{node="n1", queue="held"}', values: 0+60x80}
+    alert_rule_test:
+      - {alertname: HearthAttemptsFailing, eval_time: 25m}
+      - alertname: HearthAttemptsFailing
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: mail}
+            exp_annotations:
+              summary: Most attempts in the queue mail fail.
+              runbook: docs/runbooks/alerts.md#hearthattemptsfailing
+      - {alertname: HearthQueueStalled, eval_time: 40m}
+      - {alertname: HearthQueuePaused, eval_time: 40m}
+      - alertname: HearthQueuePaused
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: held}
+            exp_annotations:
+              summary: The queue held has been paused for over an hour.
+              runbook: docs/runbooks/alerts.md#hearthqueuepaused
+
   - name: jobs and an index fail, while another queue is healthy and changes its node
     interval: 1m
     input_series:

@@ -74,7 +74,7 @@ pub use hearthdb_state::command::index::IndexViolation;
 pub use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 pub use hearthdb_state::command::level::index_level;
 pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
-pub use hearthdb_state::command::once_key::once_key;
+pub use hearthdb_state::command::once_key::{UserHash, once_key, user_of};
 pub use hearthdb_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
     Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX,
@@ -98,11 +98,14 @@ pub use hearthdb_state::state::contents::{State, View};
 pub use hearthdb_state::state::event::{Change, Event, EventId};
 pub use hearthdb_state::state::history::Removal;
 pub use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
-pub use hearthdb_state::state::jobs::{JOB_RECORD_PREFIX, QUEUE_PREFIX};
+pub use hearthdb_state::state::jobs::{
+    JOB_RECORD_PREFIX, QUEUE_PREFIX, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX,
+};
 pub use hearthdb_state::state::key_index::{KeyIndex, KeyIter};
 pub use hearthdb_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
 };
+pub use hearthdb_state::state::once::OnceInFlight;
 pub use hearthdb_state::state::policy::{Action, Binding, Policy};
 pub use hearthdb_state::state::record::{
     ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,
@@ -133,7 +136,7 @@ pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};
 pub use recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, TokenPolicy};
 pub use recovery::rejoin::{rejoin, rejoin_if_removed};
-pub use recovery::restore::restore;
+pub use recovery::restore::{QueuePolicy, restore};
 pub use recovery::survivor::{SurvivingNode, SurvivingState};
 pub use store::RaftStore;
 pub use store::api::history::HistoryClock;

@@ -126,7 +126,12 @@ impl Status {
         if let Some(quota) = cluster.quota {
             let data = format_usage(quota.data_bytes, quota.data_bytes_max);
             let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);
-            output.line(&format!("quota: data {data}; memory {memory}"))?;
+            let mut line = format!("quota: data {data}; memory {memory}");
+            if quota.idempotency_bytes_max > 0 {
+                let usage = format_usage(quota.idempotency_bytes, quota.idempotency_bytes_max);
+                line = format!("{line}; idempotency {usage}");
+            }
+            output.line(&line)?;
         }
         if let Some(history) = &cluster.history {
             let time = history.oldest_time.as_ref().map(|time| format!("{time}, "));

@@ -129,17 +129,37 @@ pub struct QueueStatus {
     pub name: String,
     /// The node that runs its worker. Null if none does.
     pub node: Option<String>,
-    /// Number of jobs that are due or delayed.
+    /// Whether an operator has paused this queue, or all queues.
+    #[serde(default)]
+    pub paused: bool,
+    /// Number of jobs that are due or delayed. Below feature level 11, it includes retries.
     pub waiting: u64,
+    /// Number of jobs that were enqueued for a time, and have not started.
+    #[serde(default)]
+    pub scheduled: u64,
     /// Number of jobs that a worker has claimed.
     pub running: u64,
+    /// Number of jobs that wait for another attempt.
+    #[serde(default)]
+    pub retrying: u64,
     /// Number of jobs without attempts left.
     pub failed: u64,
-    /// Milliseconds since the oldest waiting job became due, or 0.
+    /// Milliseconds since the oldest job that is not running became due, or 0.
     pub overdue_ms: u64,
 }
 
-/// The quotas of a node and their usage, in bytes. A write that would exceed either gets 507.
+/// A reading of the cluster clock, which measures TTLs and the delays of jobs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ClusterClock {
+    /// Milliseconds since the Unix epoch. The clock does not follow corrections of the wall clocks.
+    pub clock_ms: u64,
+    /// The cluster's feature level.
+    pub level: u16,
+}
+
+/// The quotas of a node and their usage, in bytes. A write that would exceed the data or the memory
+/// quota gets 507.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct QuotaUsage {
@@ -151,6 +171,12 @@ pub struct QuotaUsage {
     pub memory_bytes: u64,
     /// The memory quota, `storage.memory_bytes_max`.
     pub memory_bytes_max: u64,
+    /// Memory used by cached responses, and by the results of exactly-once routes.
+    #[serde(default)]
+    pub idempotency_bytes: u64,
+    /// The limit `idempotency.bytes_max`. Release 0.5.0 omits both.
+    #[serde(default)]
+    pub idempotency_bytes_max: u64,
 }
 
 /// The status of one member. Fields that only the member itself can report are null if it did not

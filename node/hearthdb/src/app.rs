@@ -17,6 +17,7 @@ use tower::Service;
 use crate::config::program::{ApplicationSettings, Program};
 use crate::context::Context;
 use crate::dev::DevCluster;
+use crate::schedule::ScheduleDeclaration;
 use crate::schema::Schema;
 use crate::settings::Settings;
 use crate::singleton::{JobStart, Singleton};
@@ -53,6 +54,7 @@ pub struct App {
     pub(crate) router: Option<Router>,
     pub(crate) singletons: Vec<Singleton>,
     pub(crate) workers: Vec<WorkerDeclaration>,
+    pub(crate) schedules: Vec<ScheduleDeclaration>,
     pub(crate) schema: Schema,
     pub(crate) setup: Option<Setup>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
@@ -75,6 +77,7 @@ impl App {
             router: None,
             singletons: Vec::new(),
             workers: Vec::new(),
+            schedules: Vec::new(),
             schema: Schema::default(),
             setup: None,
             shutdown_hooks: Vec::new(),

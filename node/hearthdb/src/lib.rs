@@ -64,6 +64,7 @@ mod context;
 mod dev;
 mod embedded;
 mod error;
+mod leader_clock;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -71,6 +72,7 @@ mod process;
 mod quorum_guard;
 mod reaper;
 mod recovery;
+mod schedule;
 mod schema;
 pub mod settings;
 mod singleton;
@@ -95,6 +97,7 @@ pub use hearthdb_store::{
     Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
     NamePrefix, Outcome, Queue, Result, Store, Table, ToName, Transaction,
 };
+pub use schedule::slots::Schedule;
 pub use worker::job::Job;
 pub use {axum, clap, prometheus};
 

@@ -11,8 +11,8 @@ use anyhow::{Context, bail};
 #[cfg(feature = "etcd")]
 use hearthdb_etcd::snapshot::Snapshot;
 use hearthdb_raft::{
-    ClusterOrigin, DOWNTIME_MAX, Identity, Member, NewCluster, RestoreCounts, RevisionPolicy,
-    StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
+    ClusterOrigin, DOWNTIME_MAX, Identity, Member, NewCluster, QueuePolicy, RestoreCounts,
+    RevisionPolicy, StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
 };
 use hearthdb_server::addresses::{parse_address, parse_name};
 use hearthdb_server::audit;
@@ -56,6 +56,9 @@ pub struct RestoreOptions {
     /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     keep_tokens: bool,
+    /// Pause all queues, so that a copy of production runs no jobs
+    #[arg(long)]
+    pause_queues: bool,
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     trust_clock: bool,
@@ -137,6 +140,9 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     if matches!(source, Source::Backup(_)) && (options.keep_revision || options.skip_hash_check) {
         bail!("--keep-revision and --skip-hash-check apply only to an etcd snapshot. Omit them");
     }
+    if options.pause_queues && !matches!(source, Source::Backup(_)) {
+        bail!("--pause-queues applies only to a backup of Hearth. Omit it");
+    }
     if options.check_snapshot {
         return source.check_snapshot().map(|()| String::new());
     }
@@ -144,8 +150,10 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
     let member = Member::new(options.name, options.peer_advertise);
     let revisions = if options.keep_revision { RevisionPolicy::Keep } else { RevisionPolicy::Bump };
     let tokens = token_policy(options.keep_tokens);
+    let queues = if options.pause_queues { QueuePolicy::Pause } else { QueuePolicy::Keep };
+    let origin = ClusterOrigin::Operator;
     let (cluster, summary) =
-        source.restore(data_dir, member, ClusterOrigin::Operator, tokens, revisions).await?;
+        source.restore(data_dir, member, origin, tokens, queues, revisions).await?;
     print_warnings(&cluster, data_dir)?;
     Ok(format!("Restored {description}.\n{summary}\n{}", format_next_steps(&cluster, data_dir)))
 }
@@ -164,7 +172,14 @@ pub(crate) async fn restore_at_startup(
     // Restore on a separate thread, so that the node still responds to signals.
     let restore = move || {
         let (origin, tokens) = (ClusterOrigin::Unattended, TokenPolicy::Drop);
-        let restore = source.restore(&data_dir, member, origin, tokens, RevisionPolicy::Bump);
+        let restore = source.restore(
+            &data_dir,
+            member,
+            origin,
+            tokens,
+            QueuePolicy::Keep,
+            RevisionPolicy::Bump,
+        );
         Handle::current().block_on(restore)
     };
     let restored = tokio::task::spawn_blocking(restore).await?;
@@ -230,6 +245,7 @@ impl Source {
         member: Member,
         origin: ClusterOrigin,
         tokens: TokenPolicy,
+        queues: QueuePolicy,
         revisions: RevisionPolicy,
     ) -> anyhow::Result<(NewCluster, String)> {
         let (cluster, counts) = match self {
@@ -241,7 +257,8 @@ impl Source {
             }
             Self::Backup(reader) => {
                 let cluster =
-                    hearthdb_raft::restore(*reader, data_dir, member, origin, tokens).await?;
+                    hearthdb_raft::restore(*reader, data_dir, member, origin, tokens, queues)
+                        .await?;
                 let counts = format_counts(&cluster.counts);
                 (cluster, counts)
             }
@@ -444,7 +461,20 @@ fn format_counts(counts: &RestoreCounts) -> String {
         kept_tokens,
         dropped_tokens,
         enabled_users,
+        jobs,
+        due_jobs,
+        schedules,
+        are_queues_paused,
     } = counts;
+    let work = format!("jobs {jobs} (due {due_jobs}), schedules {schedules}");
+    let queues = match (jobs + schedules, are_queues_paused) {
+        (_, true) => format!("Paused until `hearth queue resume --all`: {work}.\n"),
+        (0, false) => String::new(),
+        (_, false) => format!(
+            "The application will run: {work}. For a copy beside production, restore with \
+             --pause-queues.\n"
+        ),
+    };
     let access = match enabled_users {
         0 => "No users are enabled, so only the security settings restrict access".to_owned(),
         users => format!("Enabled users: {users}"),
@@ -452,7 +482,7 @@ fn format_counts(counts: &RestoreCounts) -> String {
     format!(
         "Kept: keys {keys}, age lists {age_lists}, API tokens {kept_tokens}.\n\
          Dropped: sessions {sessions}, locks {locks}, session keys {session_keys}, expired keys \
-         {expired_keys}, API tokens {dropped_tokens}.\n{access}.\n"
+         {expired_keys}, API tokens {dropped_tokens}.\n{access}.\n{queues}"
     )
 }
 
@@ -526,6 +556,10 @@ Writes after index 4711 that other nodes acknowledged will be lost. If you can s
             kept_tokens: 0,
             dropped_tokens: 7,
             enabled_users: 0,
+            jobs: 9,
+            due_jobs: 8,
+            schedules: 1,
+            are_queues_paused: false,
         };
         let cluster = NewCluster {
             cluster_id: 0xcd,
@@ -542,6 +576,7 @@ It has the data of revision 8, and continues at revision 900.
 Kept: keys 1, age lists 2, API tokens 0.
 Dropped: sessions 5, locks 6, session keys 4, expired keys 3, API tokens 7.
 No users are enabled, so only the security settings restrict access.
+The application will run: jobs 9 (due 8), schedules 1. For a copy beside production, restore with --pause-queues.
 ";
         assert_eq!(format_cluster(&cluster) + &format_counts(&cluster.counts), expected);
     }

@@ -25,6 +25,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(500);
 /// Ticks are counted instead of time, so that a pause of the whole process counts as one.
 const SILENT_TICKS_MAX: u32 = 10;
+const PROBATION_TIME: Duration = Duration::from_secs(600);
 
 /// A member's response to the query [`TOPIC`].
 #[derive(Default, Serialize, Deserialize)]
@@ -38,6 +39,12 @@ pub(crate) struct HealthReport {
     pub(crate) is_set_up: bool,
     /// See [`RaftStore::peer_incarnations`].
     pub(crate) peers: BTreeMap<u64, Option<u64>>,
+    /// Whether it started after a crash, and has not run for [`PROBATION_TIME`] yet.
+    pub(crate) has_just_crashed: bool,
+    /// The first session that this process opened for a job. A later start has a higher one.
+    pub(crate) first_session: Option<u64>,
+    /// The locks of the singletons and queues that its release has.
+    pub(crate) job_locks: Vec<String>,
 }
 
 /// A member, as this node sees it.
@@ -58,6 +65,10 @@ pub(crate) fn local_report(node: &NodeState, store: &RaftStore) -> HealthReport 
         is_blocked: node.application_health.state() == ApplicationState::Blocked,
         is_set_up: health::setup_check(node).is_none(),
         peers: store.peer_incarnations(),
+        has_just_crashed: store.started_after_crash()
+            && node.jobs.started.elapsed() < PROBATION_TIME,
+        first_session: node.jobs.first_session.get().copied(),
+        job_locks: node.jobs.declared_locks().map(str::to_owned).collect(),
     }
 }
 

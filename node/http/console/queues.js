@@ -23,21 +23,24 @@ const ERROR_LENGTH_MAX = 512;
 const FAILURE_MEMBERS = ['attempts', 'crashes', 'error', 'failed_at_ms'];
 const JOB_ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/;
 
-function queueRow({ name, node, waiting, running, failed, overdue_ms: overdueMs }, selected) {
+function queueRow(queue, selected) {
+  const { name, node, paused, waiting, scheduled = 0, running, retrying = 0, failed } = queue;
   const cells = [
     el('a', { className: 'name', href: link('queues', { queue: name }) }, name),
-    node ?? span('warn', 'none'),
+    el('span', {}, node ?? span('warn', 'none'), paused ? span('warn', ' (paused)') : ''),
     formatNumber(waiting),
+    formatNumber(scheduled),
     formatNumber(running),
+    span(retrying ? 'warn' : '', formatNumber(retrying)),
     span(failed ? 'bad' : '', formatNumber(failed)),
-    overdueMs > 0 && formatDuration(overdueMs),
+    queue.overdue_ms > 0 && formatDuration(queue.overdue_ms),
   ];
   return { id: name, cells, className: name === selected ? 'selected' : '' };
 }
 
 /**
  * Returns the transaction that makes a failed job due with all of its attempts, like
- * `retry_failed_job` in `node/store/src/queue/failed.rs`.
+ * `retry_job` in `node/store/src/queue/operations.rs`.
  */
 function retryJob({ key, revision, text }, queue, id) {
   const members = splitJson(text).filter(([name]) => !FAILURE_MEMBERS.includes(name));
@@ -99,7 +102,7 @@ function createFailedJobs(signal, queue, after) {
 }
 
 export function queuesView(signal) {
-  const headings = ['Queue', 'Worker', 'Waiting', 'Running', 'Failed', 'Overdue by'];
+  const headings = ['Queue', 'Worker', 'Waiting', 'Scheduled', 'Running', 'Retrying', 'Failed', 'Overdue by'];
   const [table, jobs] = [createTable('Queues', headings, 'No queues.'), el('div')];
   let queues, selected, controller;
 

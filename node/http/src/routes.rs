@@ -66,6 +66,7 @@ pub fn all() -> Vec<Endpoint> {
             Keys(Write, Lock), RawBody, WriteHeaders;
         DELETE "/v1/elections/{*name}" => locks::elections::delete, Keys(Write, Lock), WriteHeaders;
         GET "/v1/cluster" => cluster::status, Only(Monitor);
+        GET "/v1/cluster/clock" => cluster::clock::clock, Only(Write);
         POST "/v1/cluster/members" => cluster::members::add, Operator(Administer), JsonBody;
         DELETE "/v1/cluster/members/{member}" => cluster::members::remove, Operator(Administer);
         POST "/v1/cluster/members/{member}/promote" => cluster::members::promote,

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
+use hearthdb_api::cluster::ClusterClock;
 
 pub use crate::error::UnloggedError;
 pub use crate::index::declaration::Declaration;
@@ -115,6 +116,10 @@ pub trait Attempt: Send + Sync {
     fn try_get(&self, _key: &str) -> Option<Option<UnnamedEntry>> {
         None
     }
+    /// Reads a key of a queue for an enqueue. A node authorizes that as the application.
+    fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
+        self.get(key)
+    }
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
     /// Reads the record of an exactly-once request. The commit then requires that there is none.
@@ -136,10 +141,8 @@ pub trait Attempt: Send + Sync {
     fn confirm(self: Box<Self>, _: Option<ReadSet>) -> BoxFuture<'static, Result<CommitOutcome>> {
         Box::pin(std::future::ready(Ok(CommitOutcome::Committed)))
     }
-    /// Returns the cluster clock, if the backend knows it.
-    fn cluster_clock_ms(&self) -> Option<u64> {
-        None
-    }
+    /// Reads the cluster clock.
+    fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>>;
     /// Applies the operations if the reads are still valid.
     fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>>;
 }
@@ -175,7 +178,7 @@ pub struct Commit {
     pub reads: ReadSet,
     /// The range deletes, followed by at most one operation for each key.
     pub operations: Vec<Operation>,
-    /// The keys in `operations` that are new jobs. A node authorizes them as the application.
+    /// The keys in `operations` that an enqueue or a cancellation has written. A node authorizes them as the application.
     pub enqueued: BTreeSet<String>,
     /// The record to store for the request of [`Attempt::once_record`].
     pub once_record: Option<Bytes>,

@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
 
 use crate::name::NamePart;
 use crate::{Code, Error, Result};
@@ -33,6 +33,26 @@ impl Id {
     #[expect(clippy::new_without_default, reason = "a missing field would differ on every read")]
     pub fn new() -> Self {
         Self(Uuid::now_v7())
+    }
+
+    /// Returns the ID of a job with a key: a UUID of version 8, whose last four bytes are the key's CRC-32.
+    /// A worker can thus keep the jobs of one key apart without reading their values.
+    pub(crate) fn with_job_key(self, key: &str) -> Self {
+        let mut bytes = self.0.into_bytes();
+        bytes[12..].copy_from_slice(&crc32fast::hash(key.as_bytes()).to_be_bytes());
+        Self(Builder::from_custom_bytes(bytes).into_uuid())
+    }
+
+    /// Returns the lowest ID of this millisecond.
+    pub(crate) fn at(time_ms: u64) -> Self {
+        Self(Builder::from_unix_timestamp_millis(time_ms, &[0; 10]).into_uuid())
+    }
+
+    /// Returns the hash of the key, if this is the ID of a job that has one.
+    #[doc(hidden)]
+    pub fn job_key_hash(self) -> Option<u32> {
+        let [.., a, b, c, d] = self.0.into_bytes();
+        (self.0.get_version_num() == 8).then_some(u32::from_be_bytes([a, b, c, d]))
     }
 }
 

@@ -14,6 +14,7 @@ use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
 use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
+use hearthdb_state::state::jobs::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
 use hearthdb_state::state::locks::lock_name_of_key;
 use hearthdb_state::sys::free_disk_bytes;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
@@ -88,6 +89,14 @@ pub struct RestoreCounts {
     pub dropped_tokens: u64,
     /// Number of users, all of which are kept, or 0 if they are disabled.
     pub enabled_users: u64,
+    /// Number of jobs that have not failed, without those of queues that are paused individually.
+    pub jobs: u64,
+    /// Number of those that are due.
+    pub due_jobs: u64,
+    /// Number of schedules, including those that the application no longer has.
+    pub schedules: u64,
+    /// Whether all queues are paused.
+    pub are_queues_paused: bool,
 }
 
 /// The result of a restore or recovery.
@@ -239,8 +248,14 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         enabled_users: if accounts.is_enabled { accounts.users.len() as u64 } else { 0 },
         age_lists: state.ages.len() as u64,
         sessions: sessions.len() as u64,
+        schedules: state.scan_prefix(SCHEDULE_PREFIX).count() as u64,
+        are_queues_paused: state.get(QUEUES_PAUSED_KEY).is_some(),
         ..RestoreCounts::default()
     };
+    for due_ms in state.runnable_job_times_ms() {
+        counts.jobs += 1;
+        counts.due_jobs += u64::from(due_ms <= state.clock_ms);
+    }
     let (mut dropped, mut locks) = (Vec::new(), BTreeSet::new());
     for (key, record) in state.keys.iter() {
         if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {

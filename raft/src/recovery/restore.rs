@@ -5,8 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use hearthdb_state::command::key::Key;
 use hearthdb_state::fs;
 use hearthdb_state::state::contents::State;
+use hearthdb_state::state::jobs::QUEUES_PAUSED_KEY;
+use hearthdb_state::state::record::{Metadata, Record, inline_bytes_max};
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::backup::{BackupError, BackupReader};
 use hearthdb_storage::disk::data_dir::{
@@ -33,6 +36,15 @@ const EMPTY_NODE_FILES: [&str; 8] = [
     STAGING_DIR,
 ];
 
+/// The policy for the queues of a backup.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueuePolicy {
+    /// Leave them as they were.
+    Keep,
+    /// Pause them all, so that a copy repeats no external effect.
+    Pause,
+}
+
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on
 /// I/O. Large values are streamed to disk, so only the key index has to fit in memory.
 ///
@@ -46,6 +58,7 @@ pub fn restore(
     member: Member,
     origin: ClusterOrigin,
     tokens: TokenPolicy,
+    queues: QueuePolicy,
 ) -> BoxFuture<'_, Result<NewCluster, RecoveryError>> {
     Box::pin(async move {
         check_empty(data_dir)?;
@@ -54,7 +67,7 @@ pub fn restore(
         // Check again, now that the directory is locked.
         check_empty(data_dir)?;
         let is_file = backup.is_file();
-        let (staged, state) = stage(backup, &dir).inspect_err(|error| {
+        let (staged, state) = stage(backup, &dir, queues).inspect_err(|error| {
             let is_invalid = match error {
                 RecoveryError::Backup(BackupError::Damaged { .. }) => true,
                 RecoveryError::Backup(BackupError::Truncated { .. }) => is_file,
@@ -73,12 +86,23 @@ pub fn restore(
 fn stage(
     backup: BackupReader,
     dir: &Arc<DataDir>,
+    queues: QueuePolicy,
 ) -> Result<(StagedCluster, State), RecoveryError> {
     let header = &backup.header;
     let items = [header.keys, header.names, header.answers];
     let items = items.into_iter().fold(0, u64::saturating_add);
     let mut staged = StagedCluster::create(Arc::clone(dir), header.data_bytes, items)?;
-    let state = backup.read_state(&mut staged.importer)?;
+    let mut state = backup.read_state(&mut staged.importer)?;
+    if queues == QueuePolicy::Pause && state.get(QUEUES_PAUSED_KEY).is_none() {
+        let key = Key::from(QUEUES_PAUSED_KEY);
+        let revision = state.revision().max(1);
+        let metadata = Metadata::new("application/json".into(), revision, revision, 1, None);
+        let bytes_max = inline_bytes_max(state.keys.len());
+        let record = Record::import(&key, metadata, b"null", bytes_max, &mut staged.importer)
+            .map_err(RecoveryError::io_in(dir.path()))?;
+        state.track_record(&key, &record);
+        state.keys.insert(key, record);
+    }
     Ok((staged, state))
 }
 

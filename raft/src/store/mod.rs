@@ -150,7 +150,8 @@ impl RaftStore {
 
     /// Returns the [incarnation](Self::incarnation) of each member's last handshake, by ID. It is `None` if
     /// the member has since closed or refused a connection. The kernel does that for a process that has
-    /// ended, whereas a partition or a power loss is silent.
+    /// ended, whereas a partition or a power loss is silent. A member is absent if it has had no handshake
+    /// with this process.
     pub fn peer_incarnations(&self) -> BTreeMap<u64, Option<u64>> {
         self.router.peers.registry.incarnations()
     }

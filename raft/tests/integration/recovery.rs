@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearthdb_raft::{
-    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, RaftStore, StoreOptions,
-    SurvivingNode, TokenPolicy, Txn, TxnOp, WriteError, once_key, rejoin, restore,
+    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, QueuePolicy, RaftStore,
+    StoreOptions, SurvivingNode, TokenPolicy, Txn, TxnOp, WriteError, once_key, rejoin, restore,
 };
 use prometheus::Registry;
 use tempfile::TempDir;
@@ -270,10 +270,48 @@ async fn small_values_of_a_large_store_stay_on_disk() {
     };
     check(&source).await;
     let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
-    restore(backup, &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop).await.unwrap();
+    restore(
+        backup,
+        &restored,
+        member,
+        ClusterOrigin::Operator,
+        TokenPolicy::Drop,
+        QueuePolicy::Keep,
+    )
+    .await
+    .unwrap();
     check(&restored).await;
     SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
     check(&source).await;
+}
+
+#[tokio::test]
+async fn restore_counts_the_jobs_and_can_pause_them() {
+    let dir = TempDir::new().unwrap();
+    let backup = dir.path().join("backup");
+    let store = open(&dir.path().join("source")).await.unwrap();
+    let never = format!("a/scheduled/{}/3", u64::MAX);
+    for row in ["a/waiting/1/1", "a/running/2", &never, "a/failed/4", "b/paused", "b/waiting/1/5"] {
+        store.write(&Op::put(format!("hearth/queues/{row}"), "{}")).await.unwrap();
+    }
+    store.backup(store.linearizable_view().await.unwrap()).save(backup.clone()).await.unwrap();
+    close(store).await;
+    for (policy, is_paused) in [(QueuePolicy::Keep, false), (QueuePolicy::Pause, true)] {
+        let restored = dir.path().join(format!("{policy:?}"));
+        let reader = BackupReader::open(&backup).unwrap();
+        let member = Member::new("n1", "h:1");
+        let origin = ClusterOrigin::Operator;
+        let counts = restore(reader, &restored, member, origin, TokenPolicy::Drop, policy)
+            .await
+            .unwrap()
+            .counts;
+        assert_eq!((counts.jobs, counts.due_jobs, counts.are_queues_paused), (3, 2, is_paused));
+        let store = open(&restored).await.unwrap();
+        let view = store.linearizable_view().await.unwrap();
+        assert_eq!(view.get(hearthdb_raft::QUEUES_PAUSED_KEY).is_some(), is_paused);
+        drop(view);
+        close(store).await;
+    }
 }
 
 #[tokio::test]
@@ -291,9 +329,15 @@ async fn restore_and_recovery_keep_large_values_and_once_records() {
     close(store).await;
 
     let (backup, member) = (BackupReader::open(&backup), Member::new("n1", "h:1"));
-    let cluster =
-        restore(backup.unwrap(), &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop)
-            .await;
+    let cluster = restore(
+        backup.unwrap(),
+        &restored,
+        member,
+        ClusterOrigin::Operator,
+        TokenPolicy::Drop,
+        QueuePolicy::Keep,
+    )
+    .await;
     check_new_cluster(&restored, &cluster.unwrap(), &[2; 5000]).await;
 
     let survivor = SurvivingNode::inspect(&source).await.unwrap();
@@ -325,7 +369,16 @@ async fn restore_and_recovery_keep_indexes() {
     close(store).await;
 
     let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
-    restore(backup, &restored, member, ClusterOrigin::Operator, TokenPolicy::Drop).await.unwrap();
+    restore(
+        backup,
+        &restored,
+        member,
+        ClusterOrigin::Operator,
+        TokenPolicy::Drop,
+        QueuePolicy::Keep,
+    )
+    .await
+    .unwrap();
     SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
     for dir in [restored, source] {
         let store = open(&dir).await.unwrap();
@@ -352,8 +405,15 @@ async fn invalid_backup_leaves_directory_unchanged() {
     for data_dir in [missing, empty, interrupted] {
         let truncated = BackupReader::open(&file).unwrap();
         let member = Member::new("n1", "h:1");
-        let result =
-            restore(truncated, &data_dir, member, ClusterOrigin::Operator, TokenPolicy::Drop).await;
+        let result = restore(
+            truncated,
+            &data_dir,
+            member,
+            ClusterOrigin::Operator,
+            TokenPolicy::Drop,
+            QueuePolicy::Keep,
+        )
+        .await;
         let error = result.unwrap_err().to_string();
         assert!(error.contains("is truncated"), "{error}");
         assert_eq!(walk(dir.path()), paths);
@@ -365,8 +425,15 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
     let backup = include_bytes!("../fixtures/0.2.0/backup");
     let restore_from = async |bytes: &'static [u8], dir: &Path| {
         let stream = BackupReader::new(Box::new(bytes), "stdin".to_owned()).unwrap();
-        restore(stream, dir, Member::new("n1", "h:1"), ClusterOrigin::Operator, TokenPolicy::Drop)
-            .await
+        restore(
+            stream,
+            dir,
+            Member::new("n1", "h:1"),
+            ClusterOrigin::Operator,
+            TokenPolicy::Drop,
+            QueuePolicy::Keep,
+        )
+        .await
     };
     for has_waited in [false, true] {
         let dir = TempDir::new().unwrap();

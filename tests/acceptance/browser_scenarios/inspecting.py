@@ -232,7 +232,7 @@ def queues(node, page):
     page.click("Members")
     page.shows("2 jobs failed.")
     page.click("Show queues")
-    page.shows("mail\tnone\t0\t0\t2", ".queues")
+    page.shows("mail\tnone\t0\t0\t0\t0\t2", ".queues")
     for shown in "no mailbox", "2001-09-09 01:46:40 UTC", '{"to":"ada"}':
         page.shows(shown, ".jobs")
 

@@ -3,8 +3,10 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::UNIX_EPOCH;
 
 use futures_util::future::BoxFuture;
+use hearthdb_api::cluster::ClusterClock;
 use hearthdb_api::encoding::Base64;
 use hearthdb_store::backend::{
     self, Attempt, CONTENT_TYPE, Commit, CommitOutcome, Expiry, Operation, Page, PageRequest,
@@ -49,6 +51,20 @@ impl Attempt for RemoteAttempt {
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
         Box::pin(run_read(Arc::clone(&self.snapshot).list(request)))
+    }
+
+    fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {
+        Box::pin(async move {
+            match self.store.0.read("/v1/cluster/clock").await.map_err(Error::from) {
+                // Release 0.5.0 does not report its clock.
+                Err(error) if error.code() == Code::NotFound => {
+                    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+                    let clock_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
+                    Ok(ClusterClock { clock_ms, level: 10 })
+                }
+                result => result,
+            }
+        })
     }
 
     fn is_speculative(&self) -> bool {

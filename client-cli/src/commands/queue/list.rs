@@ -12,10 +12,11 @@ use crate::support::text::format_ttl;
 /// Lists the queues that have a worker or jobs.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "WAITING includes delayed jobs. OVERDUE is the time since the oldest waiting \
-        job became due.\n\
-        With -o json, one line per queue: \
-        {\"name\",\"node\",\"waiting\",\"running\",\"failed\",\"overdue_ms\"}."
+    after_help = "WAITING jobs are due or delayed, SCHEDULED ones were enqueued for a time, and \
+        RETRYING ones have failed an attempt. OVERDUE is the time since the oldest of these became \
+        due.\n\
+        With -o json, one line per queue: {\"name\",\"node\",\"paused\",\"waiting\",\"scheduled\",\
+        \"running\",\"retrying\",\"failed\",\"overdue_ms\"}."
 )]
 pub struct List {}
 
@@ -31,16 +32,20 @@ impl List {
 }
 
 pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Result<(), Failure> {
-    let header = ["QUEUE", "NODE", "WAITING", "RUNNING", "FAILED", "OVERDUE"];
+    let header =
+        ["QUEUE", "NODE", "WAITING", "SCHEDULED", "RUNNING", "RETRYING", "FAILED", "OVERDUE"];
     output.table(header, queues.iter().map(row).collect())
 }
 
-fn row(queue: &QueueStatus) -> [String; 6] {
+fn row(queue: &QueueStatus) -> [String; 8] {
+    let node = queue.node.as_deref().unwrap_or("NO WORKER");
     [
         queue.name.clone(),
-        queue.node.as_deref().unwrap_or("NO WORKER").to_owned(),
+        if queue.paused { format!("{node} (PAUSED)") } else { node.to_owned() },
         queue.waiting.to_string(),
+        queue.scheduled.to_string(),
         queue.running.to_string(),
+        queue.retrying.to_string(),
         queue.failed.to_string(),
         format_ttl((queue.overdue_ms > 0).then(|| Duration::from_millis(queue.overdue_ms))),
     ]

@@ -1,13 +1,16 @@
-//! `hearth queue`: shows an application's queues, and retries or deletes their failed jobs.
+//! `hearth queue`: shows and pauses an application's queues, and lists, retries or deletes their jobs.
 
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use hearth_client::client::Client;
-use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
+use hearth_client::cluster::ClusterStatus;
+use hearthdb_store::queue::layout::{JobState, NAME_BYTES_MAX, is_valid_name};
 
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-pub mod failed;
+pub mod jobs;
 pub mod list;
+pub mod pause;
 pub mod resolve;
 
 /// Subcommands of `hearth queue`.
@@ -15,14 +18,29 @@ pub mod resolve;
 pub enum Queue {
     /// List the queues, with their nodes and numbers of jobs
     List(list::List),
+    /// List the jobs of a queue, with their states and errors
+    Jobs {
+        #[command(flatten)]
+        #[allow(missing_docs, reason = "a comment would replace the help of the command")]
+        listing: jobs::Listing,
+        /// List only the jobs in this state
+        #[arg(long, value_parser = state_parser())]
+        state: Option<JobState>,
+    },
     /// List the jobs that have no attempts left, with their errors
-    Failed(failed::Failed),
-    /// Run failed jobs again, with all of their attempts
+    Failed(jobs::Listing),
+    /// Run jobs now. Failed ones get all of their attempts back
     #[command(override_usage = "hearth queue retry [OPTIONS] <QUEUE> <ID | --all>")]
     Retry(resolve::Selection),
-    /// Delete failed jobs
+    /// Delete jobs
     #[command(override_usage = "hearth queue delete [OPTIONS] <QUEUE> <ID | --all>")]
     Delete(resolve::Selection),
+    /// Start no further jobs
+    #[command(override_usage = "hearth queue pause [OPTIONS] <QUEUE | --all>")]
+    Pause(pause::Queues),
+    /// Start jobs again
+    #[command(override_usage = "hearth queue resume [OPTIONS] <QUEUE | --all>")]
+    Resume(pause::Queues),
 }
 
 impl Queue {
@@ -30,7 +48,10 @@ impl Queue {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         match self {
             Self::List(command) => command.run(client, output).await,
-            Self::Failed(command) => command.run(client, output).await,
+            Self::Jobs { listing, state } => listing.run(state, client, output).await,
+            Self::Failed(listing) => listing.run(Some(JobState::Failed), client, output).await,
+            Self::Pause(queues) => queues.pause(client, output).await,
+            Self::Resume(queues) => queues.resume(client, output).await,
             Self::Retry(jobs) => jobs.run(resolve::Action::Retry, client, output).await,
             Self::Delete(jobs) => jobs.run(resolve::Action::Delete, client, output).await,
         }
@@ -42,9 +63,14 @@ fn parse_name(text: &str) -> Result<String, String> {
     is_valid_name(text).then(|| text.to_owned()).ok_or_else(expected)
 }
 
-/// Distinguishes a mistyped name from a queue without failed jobs.
-async fn ensure_exists(client: &Client, queue: &str) -> Result<(), Failure> {
-    if client.cluster().await?.queues.iter().any(|it| it.name == queue) {
+fn state_parser() -> impl TypedValueParser<Value = JobState> {
+    PossibleValuesParser::new(JobState::ALL.map(JobState::name))
+        .try_map(|name| JobState::parse(&name).ok_or("unknown state"))
+}
+
+/// Distinguishes a mistyped name from a queue without such jobs.
+fn ensure_exists(cluster: &ClusterStatus, queue: &str) -> Result<(), Failure> {
+    if cluster.queues.iter().any(|status| status.name == queue) {
         return Ok(());
     }
     Err(Failure::Failed(format!(

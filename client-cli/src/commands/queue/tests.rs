@@ -23,7 +23,8 @@ fn status() -> Reply {
                 "rows_done": 1000, "rows_remaining": 3000, "rows_changed": 998, "rows_unchanged": 2, "rows_failed": 0},
         ],
         "queues": [
-            {"name": "mail", "node": "n1", "waiting": 7, "running": 4, "failed": 2, "overdue_ms": 0},
+            {"name": "mail", "node": "n1", "paused": true, "waiting": 7, "scheduled": 5, "running": 4,
+                "retrying": 3, "failed": 2, "overdue_ms": 0},
             {"name": "old", "node": null, "waiting": 1, "running": 0, "failed": 0, "overdue_ms": 9000},
         ],
     }))
@@ -31,7 +32,11 @@ fn status() -> Reply {
 
 /// Returns a page of failed jobs, by ID and value.
 fn page(jobs: &[(&str, &str)], next: Option<&str>) -> Reply {
-    let key = |id: &str| format!("hearth/queues/mail/failed/{id}");
+    page_of("failed", jobs, next)
+}
+
+fn page_of(prefix: &str, jobs: &[(&str, &str)], next: Option<&str>) -> Reply {
+    let key = |id: &str| format!("hearth/queues/mail/{prefix}/{id}");
     let items = Vec::from_iter(jobs.iter().map(|(id, row)| {
         json!({"key": key(id), "revision": 5, "created_revision": 5, "version": 1,
             "size": row.len(), "value": BASE64_STANDARD.encode(row)})
@@ -49,7 +54,9 @@ async fn output_matches_transcript() {
     let later = ID.replace("513", "514");
     let pages = || vec![page(&[(ID, ROW)], Some(ID)), page(&[(&later, "junk")], None)];
     let (one, none) = (|| page(&[(ID, ROW)], None), || page(&[], None));
-    let missing = rejection(404, "key_not_found").with_header("hearth-revision: 9");
+    let missing = || rejection(404, "key_not_found").with_header("hearth-revision: 9");
+    let keyed = r#"{"attempts":3,"error":"no route","key":"user 7","payload":7}"#;
+    let retrying = || page_of("retrying/00000001700000000000", &[(&later, keyed)], None);
     let cases = [
         ("status", vec![status()]),
         ("queue list", vec![status()]),
@@ -60,9 +67,17 @@ async fn output_matches_transcript() {
         ("queue failed old", vec![none(), status()]),
         ("queue failed male", vec![none(), status()]),
         ("queue failed mail/waiting", vec![]),
+        ("queue jobs mail", vec![none(), none(), none(), retrying(), one()]),
+        ("queue jobs mail --state retrying -o json", vec![retrying()]),
+        ("queue jobs mail --state done", vec![]),
+        ("queue pause mail", vec![status()]),
+        ("queue pause", vec![]),
+        ("queue resume mail", vec![status(), deleted(), missing()]),
+        ("queue retry mail --all --state running", vec![]),
+        (&format!("queue delete mail {ID} --state retrying"), vec![retrying()]),
         ("queue retry mail", vec![]),
         ("queue retry mail 7", vec![]),
-        (&format!("queue retry mail {ID}"), vec![missing]),
+        (&format!("queue retry mail {ID}"), vec![missing()]),
         ("queue retry old --all", vec![none(), status()]),
         (&format!("queue delete mail {ID} --all"), vec![]),
         (&format!("queue delete mail {ID}"), vec![deleted()]),
@@ -73,12 +88,16 @@ async fn output_matches_transcript() {
 }
 
 #[tokio::test]
-async fn all_continues_after_a_full_page() {
+async fn all_continues_after_a_full_page_and_ends_at_the_last_job() {
+    const LAST: &str = "ffffffff-0000-7000-8000-000000000000";
+    const LATER: &str = "ffffffff-0000-7000-8000-000000000001";
     let ids = Vec::from_iter((0..super::resolve::PAGE_IDS).map(|_| Id::new().to_string()));
     let jobs = Vec::from_iter(ids.iter().map(|id| (id.as_str(), "")));
-    let mut replies = vec![page(&jobs, None), page(&jobs, None)];
-    replies.extend(ids.iter().map(|_| deleted()).chain([page(&[(ID, "")], None), deleted()]));
+    let mut replies = vec![page(&jobs, None), page(&jobs, None), page(&[(LAST, "")], None)];
+    replies.extend(
+        ids.iter().map(|_| deleted()).chain([page(&[(LAST, ""), (LATER, "")], None), deleted()]),
+    );
     let run = run("queue delete mail --all --yes", replies).await;
     assert_eq!(run.stdout, format!("deleted {} jobs\n", ids.len() + 1));
-    assert!(run.server.request_lines()[ids.len() + 2].contains(ids.last().unwrap()));
+    assert!(run.server.request_lines()[ids.len() + 3].contains(ids.last().unwrap()));
 }

@@ -69,6 +69,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("PUT /v1/elections/{app/l}?session=9999999", "me", WRITE, 404),
     ("DELETE /v1/elections/{app/l}?session=9999999", "", WRITE, 412),
     ("GET /v1/cluster", "", READ, 200),
+    ("GET /v1/cluster/clock", "", WRITE, 200),
     ("POST /v1/cluster/members?dry_run=true", r#"{"name":"n9"}"#, ADMIN, 200),
     ("DELETE /v1/cluster/members/{nobody}", "", ADMIN, 404),
     ("POST /v1/cluster/members/{nobody}/promote", "", ADMIN, 404),

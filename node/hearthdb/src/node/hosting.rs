@@ -26,6 +26,7 @@ use crate::config::options::NodeOptions;
 use crate::config::program::ApplicationSettings;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
+use crate::schedule::ScheduleRunner;
 use crate::singleton::Singleton;
 use crate::worker::Worker;
 
@@ -41,6 +42,7 @@ pub(crate) struct Application {
     /// The jobs that have not been started.
     pub(crate) singletons: Vec<Singleton>,
     pub(crate) workers: Vec<Worker>,
+    pub(crate) schedules: Vec<ScheduleRunner>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
 }
 
@@ -108,6 +110,7 @@ impl Application {
         check_singletons(&app.singletons)?;
         self.singletons = app.singletons;
         self.workers = Worker::prepare(app.workers, &state.registry, options.shutdown_timeout)?;
+        self.schedules = ScheduleRunner::prepare(app.schedules)?;
         let locks = self.singletons.iter().map(|singleton| singleton.lock.clone());
         state.jobs.declare(locks.chain(self.workers.iter().map(Worker::lock)).collect());
         if let Some(json) = app.openapi {
@@ -161,6 +164,7 @@ impl Application {
         self.socket = None;
         self.singletons.clear();
         self.workers.clear();
+        self.schedules.clear();
         state.application_health.set_state(ApplicationState::SetupFailed);
     }
 

@@ -287,6 +287,9 @@ impl Serving {
                 for worker in application.workers.drain(..) {
                     self.tasks.push(tokio::spawn(worker.run(host.clone(), stop.subscribe())));
                 }
+                for schedule in application.schedules.drain(..) {
+                    self.tasks.push(tokio::spawn(schedule.run(host.clone(), stop.subscribe())));
+                }
                 for job in application.singletons.drain(..) {
                     self.tasks.push(tokio::spawn(job.run(host.clone(), stop.subscribe())));
                 }

@@ -18,7 +18,7 @@ use tokio::net::TcpListener;
 
 use crate::config::options::NodeOptions;
 use crate::quorum_guard;
-use crate::{backups, recovery, watchdog};
+use crate::{backups, leader_clock, recovery, watchdog};
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -85,6 +85,7 @@ pub(super) fn publish_store(
             match &*topic {
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
                 quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
+                leader_clock::TOPIC => Ok(leader_clock::local_reading()),
                 watchdog::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;
                     Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())

@@ -28,7 +28,7 @@ use anyhow::bail;
 use hearthdb_raft::{JOB_RECORD_PREFIX, KeyRange, QUEUE_PREFIX, RaftStore};
 use hearthdb_server::request::application_health::{ApplicationState, Progress};
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_store::queue::layout::QueueKeys;
+use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use hearthdb_store::{Code, Key, Store, Table};
 use serde::{Deserialize, Serialize};
 use tokio::sync::MutexGuard;
@@ -54,6 +54,17 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 #[error("the job is withheld")]
 pub(super) struct Withheld;
 
+/// The reason why the previous instance of a job has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Interruption {
+    /// Its node gave it up, or was shut down.
+    Shutdown,
+    /// Its node fell silent, or lost its session.
+    Loss,
+    /// Its node crashed, or was blocked.
+    Crash,
+}
+
 /// The recent history of a singleton or a queue. Only the holder of its lock writes it.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -64,6 +75,8 @@ struct JobRecord {
     crashed_at_ms: Option<u64>,
     /// Whether the job has moved off a node that something else seemed to block.
     has_left_blocked_node: bool,
+    /// The [first session](crate::watchdog::HealthReport::first_session) of the latest holder.
+    holder_first_session: Option<u64>,
 }
 
 /// One run of a job.
@@ -156,28 +169,35 @@ impl<'a> Containment<'a> {
         self.refuse_until_healthy(&record).await
     }
 
-    /// Records that the job runs here, unless it must not start. Returns whether its previous instance
-    /// has crashed.
-    pub(super) async fn begin(&mut self, fenced: &Store) -> anyhow::Result<bool> {
+    /// Returns the first session of the process that has run the job last.
+    pub(super) async fn previous_holder(&self, store: &Store) -> anyhow::Result<Option<u64>> {
+        Ok(self.read(store).await?.holder_first_session)
+    }
+
+    /// Records that the job runs here, unless it must not start.
+    pub(super) async fn begin(&mut self, fenced: &Store) -> anyhow::Result<Interruption> {
         let mut record = self.read(fenced).await?;
+        let mut interruption = Interruption::Shutdown;
         if let Some(previous) = &record.running
             && !self.is_idle_queue()
-            && has_crashed(previous, &query_members(self.raft).await)
         {
-            tracing::warn!(
-                job = self.lock,
-                node = previous.node,
-                "a node crashed while it ran the job"
-            );
-            record.record_crash(self.raft.now_ms());
-            self.write(fenced, &record).await?;
+            interruption = classify(previous, &query_members(self.raft).await);
+            if interruption == Interruption::Crash {
+                let node = &previous.node;
+                tracing::warn!(job = self.lock, node, "a node crashed while it ran the job");
+                record.record_crash(self.raft.now_ms());
+                self.write(fenced, &record).await?;
+            }
         }
         self.refuse_if_set_aside(&record)?;
         if record.crashes_of(self.version).count() >= CRASHES_BEFORE_TRIAL {
             self.trial = Some(self.node.jobs.trial.lock().await);
         }
         self.refuse_until_healthy(&record).await?;
-        let is_after_crash = record.crashed_at_ms.take().is_some();
+        if record.crashed_at_ms.take().is_some() {
+            interruption = Interruption::Crash;
+        }
+        record.holder_first_session = self.node.jobs.first_session.get().copied();
         record.running = Some(JobInstance {
             node: self.node.name.clone(),
             incarnation: self.raft.incarnation(),
@@ -186,7 +206,7 @@ impl<'a> Containment<'a> {
         });
         self.fenced = Some(fenced.clone());
         self.write(fenced, &record).await?;
-        Ok(is_after_crash)
+        Ok(interruption)
     }
 
     /// Ends the trial of a running job, and later forgets its crashes.
@@ -280,7 +300,7 @@ impl<'a> Containment<'a> {
     /// Returns whether this is a queue of which no job was interrupted.
     fn is_idle_queue(&self) -> bool {
         self.lock.strip_prefix(QUEUE_PREFIX).is_some_and(|queue| {
-            let claimed = KeyRange::prefix(QueueKeys(queue).running_prefix());
+            let claimed = KeyRange::prefix(QueueKeys(queue).state_prefix(JobState::Running));
             self.raft.unchecked_view().count_client_keys(&claimed) == 0
         })
     }
@@ -305,12 +325,7 @@ impl<'a> Containment<'a> {
     }
 
     async fn write(&self, store: &Store, record: &JobRecord) -> anyhow::Result<()> {
-        let written = if *record == JobRecord::default() {
-            store.delete(&self.key).await.map(drop)
-        } else {
-            store.put(&self.key, record).await.map(drop)
-        };
-        match written {
+        match store.put(&self.key, record).await.map(drop) {
             // This happens below feature level 11. The job may be the one that deletes data.
             Err(error) if error.code() == Code::StorageFull => {
                 tracing::warn!(job = self.lock, %error, "cannot update the record of the job");
@@ -321,17 +336,34 @@ impl<'a> Containment<'a> {
     }
 }
 
-/// Returns whether the process of `instance` has ended without a shutdown, or is blocked.
-fn has_crashed(instance: &JobInstance, members: &[MemberHealth]) -> bool {
-    let Some(member) = members.iter().find(|it| it.name == instance.node) else { return false };
+/// Returns what became of the process of `instance`.
+fn classify(instance: &JobInstance, members: &[MemberHealth]) -> Interruption {
+    let Some(member) = members.iter().find(|member| member.name == instance.node) else {
+        return Interruption::Loss;
+    };
     match &member.report {
-        // It could not record whether the job was the cause.
-        Some(report) if report.incarnation == instance.incarnation => report.is_blocked,
-        Some(report) => report.started_after_crash,
+        // If it is blocked, it could not record whether the job was the cause.
+        Some(report) if report.incarnation == instance.incarnation => {
+            if report.is_blocked {
+                Interruption::Crash
+            } else {
+                Interruption::Loss
+            }
+        }
+        Some(report) if report.started_after_crash => Interruption::Crash,
+        Some(_) => Interruption::Shutdown,
         None => {
-            let reports = members.iter().filter_map(|other| other.report.as_ref());
-            let mut seen = reports.filter_map(|report| report.peers.get(&member.id));
-            seen.any(|incarnation| *incarnation != Some(instance.incarnation))
+            let reports = || members.iter().filter_map(|other| other.report.as_ref());
+            let seen = || reports().filter_map(|report| report.peers.get(&member.id));
+            if seen().any(|incarnation| *incarnation != Some(instance.incarnation)) {
+                Interruption::Crash
+            } else if seen().next().is_some() || reports().any(|report| report.started_after_crash)
+            {
+                Interruption::Loss
+            } else {
+                // The whole cluster was stopped, and this member is not back yet.
+                Interruption::Shutdown
+            }
         }
     }
 }
@@ -348,6 +380,7 @@ fn is_awaited_voter(member: &MemberHealth, waited: Duration) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::Interruption::{Crash, Loss, Shutdown};
     use super::*;
     use crate::watchdog::HealthReport;
 
@@ -364,23 +397,22 @@ mod tests {
             started_after_crash,
             ..<_>::default()
         };
-        for (case, report, seen, expected) in [
-            ("it still runs", Some(process(7, true)), None, false),
-            (
-                "it is blocked",
-                Some(HealthReport { is_blocked: true, ..process(7, false) }),
-                None,
-                true,
-            ),
-            ("it was shut down", Some(process(8, false)), Some(8), false),
-            ("it was restarted", Some(process(8, true)), Some(8), true),
-            ("it is silent", None, Some(7), false),
-            ("its connections were closed", None, None, true),
-            ("its next process is starting", None, Some(8), true),
+        let blocked = HealthReport { is_blocked: true, ..process(7, false) };
+        let witness =
+            |seen| HealthReport { peers: [(1, seen), (3, None)].into(), ..<_>::default() };
+        for (case, report, witness, expected) in [
+            ("it still runs", Some(process(7, true)), witness(None), Loss),
+            ("it is blocked", Some(blocked), witness(None), Crash),
+            ("it was shut down", Some(process(8, false)), witness(Some(8)), Shutdown),
+            ("it was restarted", Some(process(8, true)), witness(Some(8)), Crash),
+            ("it is silent", None, witness(Some(7)), Loss),
+            ("its connections were closed", None, witness(None), Crash),
+            ("its next process is starting", None, witness(Some(8)), Crash),
+            ("all nodes were shut down", None, process(9, false), Shutdown),
+            ("all nodes lost power", None, process(9, true), Loss),
         ] {
-            let witness = HealthReport { peers: [(1, seen), (3, None)].into(), ..<_>::default() };
             let members = [member(1, report), member(2, Some(witness))];
-            assert_eq!(has_crashed(&instance, &members), expected, "{case}");
+            assert_eq!(classify(&instance, &members), expected, "{case}");
         }
     }
 

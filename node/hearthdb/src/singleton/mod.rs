@@ -1,31 +1,38 @@
 //! Jobs that run on one node at a time.
 //!
-//! Every node opens a session and queues for the job's lock. The holder runs the job with a store
-//! whose writes carry the lock's fencing token, so the state machine rejects those of a former
-//! holder. Dropping the job before the session can expire is only a courtesy, because a paused
-//! process cannot do it. The state machine keeps clients away from the session and the lock.
+//! Every node opens a session and watches the job's lock. When that is free, the node that
+//! [`placement`] chooses takes it. The holder runs the job with a store whose writes carry the lock's
+//! fencing token, so the state machine rejects those of a former holder. Dropping the job before the
+//! session can expire is only a courtesy, because a paused process cannot do it. The state machine
+//! keeps clients away from the session and the lock.
+//!
+//! The worker of a queue is fenced by a second lock instead, which only its session uses. It can thus
+//! hand the queue over, and still record the jobs that it has started.
 
 mod containment;
+mod placement;
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures_util::future::BoxFuture;
 use hearthdb_raft::{
-    CommittedWrite, Fence, KeyRange, Op, RaftStore, Reply, WriteContext, lock_entry_key,
+    CommittedWrite, Fence, KeyRange, Op, QUEUE_PREFIX, RaftStore, Reply, WatchOutcome,
+    WriteContext, lock_prefix,
 };
 use hearthdb_server::request::application_health::ApplicationState;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_server::transactions::scheduler::Scheduler;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-pub(crate) use crate::singleton::containment::PollTracker;
 use crate::singleton::containment::{Containment, Withheld};
+pub(crate) use crate::singleton::containment::{Interruption, PollTracker};
 
 const SESSION_TTL_MS: u64 = 5000;
 /// Time after the start of a renewal for which the job may run. The rest of the TTL is a margin.
@@ -42,10 +49,13 @@ type Start = dyn Fn(JobStart) -> BoxFuture<'static, hearthdb_store::Result<()>> 
 
 /// The arguments with which a job starts.
 pub(crate) struct JobStart {
-    /// Fenced by the job's lock.
+    /// Fenced by the job's lock or, for a queue, by its [`worker_lock`].
     pub(crate) store: hearthdb_store::Store,
-    /// Whether the node of the previous instance has crashed, or was blocked by it.
-    pub(crate) is_after_crash: bool,
+    pub(crate) session: u64,
+    /// The end of the previous instance.
+    pub(crate) interruption: Interruption,
+    /// Releases the job's lock, while the job continues.
+    pub(crate) hand_over: Arc<Notify>,
     /// For the tasks that the job spawns.
     pub(crate) tracker: PollTracker,
 }
@@ -67,6 +77,23 @@ pub(crate) struct JobHost {
     pub(crate) raft: Arc<RaftStore>,
     /// The version of the application.
     pub(crate) version: &'static str,
+}
+
+impl JobHost {
+    /// Returns a store that acts as the application.
+    pub(crate) fn store(&self, fence: Option<Fence>) -> hearthdb_store::Store {
+        LocalStore::new(&self.scheduler, self.node.application.clone(), fence).store()
+    }
+}
+
+/// Returns the common prefix of the [`worker_lock`]s of a queue.
+pub(crate) fn worker_lock_prefix(queue: &str) -> String {
+    format!("hearth/workers/{queue}/")
+}
+
+/// Returns the lock that a worker holds for as long as it may run jobs of `queue`.
+pub(crate) fn worker_lock(queue: &str, session: u64) -> String {
+    format!("{}{session}", worker_lock_prefix(queue))
 }
 
 impl Singleton {
@@ -127,13 +154,11 @@ impl Singleton {
         containment: &mut Containment<'_>,
         session: &mut Option<u64>,
     ) -> anyhow::Result<JobFailure> {
-        let JobHost { node, scheduler, raft: store, .. } = host;
-        let store_with =
-            |fence| LocalStore::new(scheduler, node.application.clone(), fence).store();
+        let JobHost { node, raft: store, .. } = host;
         store.wait_for_leader().await?;
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!store.has_other_application(), OTHER_APPLICATION);
-        containment.check(&store_with(None)).await?;
+        containment.check(&host.store(None)).await?;
         let (metadata, opened_at) = (caller.node.name.clone().into(), Instant::now());
         let open = Op::OpenSession { id: None, ttl_ms: SESSION_TTL_MS, metadata };
         let opened = write(caller, open).await.inspect_err(|error| {
@@ -143,15 +168,26 @@ impl Singleton {
             }
         });
         let session = *session.insert(opened?.revision);
+        node.jobs.first_session.get_or_init(|| session);
         let job = async {
-            let fence = self.acquire(caller, store, session).await?;
+            let mut fence = self.acquire(caller, host, containment, session).await?;
             // Only now is this node certain to have applied the name.
             ensure!(!store.has_other_application(), OTHER_APPLICATION);
-            let fenced = store_with(Some(fence.clone()));
-            let is_after_crash = containment.begin(&fenced).await?;
+            let interruption = containment.begin(&host.store(Some(fence.clone()))).await?;
             tracing::info!(job = self.lock, token = fence.token, "the job runs on this node");
+            if let Some(queue) = self.lock.strip_prefix(QUEUE_PREFIX) {
+                let own = try_lock(caller, store, &worker_lock(queue, session), session).await?;
+                fence = own.context("the lock of the worker is taken")?;
+            }
             let tracker = containment.tracker.clone();
-            let arguments = JobStart { store: fenced, is_after_crash, tracker: tracker.clone() };
+            let hand_over = Arc::new(Notify::new());
+            let arguments = JobStart {
+                store: host.store(Some(fence)),
+                session,
+                interruption,
+                hand_over: Arc::clone(&hand_over),
+                tracker: tracker.clone(),
+            };
             let start = Arc::clone(&self.start);
             // Dropping the set aborts the job.
             let mut task = JoinSet::new();
@@ -160,6 +196,10 @@ impl Singleton {
             let failure = tokio::select! {
                 ended = wait_for_end(&mut task) => ended,
                 never = containment.supervise() => match never {},
+                () = hand_over.notified() => tokio::select! {
+                    ended = wait_for_end(&mut task) => ended,
+                    never = self.release(caller, containment, session) => match never {},
+                },
             };
             let Some(failure) = failure else {
                 containment.end().await?;
@@ -174,30 +214,91 @@ impl Singleton {
         }
     }
 
-    /// Queues for the lock, and waits until it is granted.
+    /// Waits until the lock is free and it is this node's turn, and takes it.
     async fn acquire(
         &self,
         caller: &Caller,
-        store: &RaftStore,
+        host: &JobHost,
+        containment: &Containment<'_>,
         session: u64,
     ) -> anyhow::Result<Fence> {
-        let (lock, value) = (self.lock.clone(), caller.node.name.clone().into());
-        let op = Op::AcquireLock { lock: lock.clone(), session, permits: 1, value, wait: true };
-        let written = write(caller, op).await?;
-        let Reply::Lock { token, .. } = written.reply else {
-            bail!("cannot queue for the lock: {:?}", written.reply);
-        };
-        store.wait_for_revision(written.revision).await?;
+        let JobHost { node, raft, .. } = host;
+        let has_holder = || raft.unchecked_view().job_holding(&self.lock).is_some();
         loop {
-            let key = KeyRange::single(lock_entry_key(&lock, token));
-            let mut entry = store.watch(key, None).await?;
-            let is_held = store.unchecked_view().holds_lock(&lock, token);
-            if is_held.context("the wait was cancelled")? {
-                return Ok(Fence { lock, token });
+            self.wait_until(raft, || !has_holder()).await?;
+            let turn = async {
+                let previous = containment.previous_holder(&host.store(None)).await?;
+                sleep(placement::delay(node, raft, &self.lock, previous).await).await;
+                anyhow::Ok(())
+            };
+            tokio::select! {
+                biased;
+                taken = self.wait_until(raft, has_holder) => {
+                    taken?;
+                    continue;
+                }
+                turn = turn => turn?,
             }
-            entry.changed().await;
+            if node.is_stopping() {
+                return std::future::pending().await;
+            }
+            if let Some(fence) = try_lock(caller, raft, &self.lock, session).await? {
+                return Ok(fence);
+            }
         }
     }
+
+    /// Checks a condition after each change of the lock, until it holds.
+    async fn wait_until(&self, raft: &RaftStore, holds: impl Fn() -> bool) -> anyhow::Result<()> {
+        loop {
+            let mut entries = raft.watch(KeyRange::prefix(lock_prefix(&self.lock)), None).await?;
+            if holds() {
+                return Ok(());
+            }
+            if entries.changed().await == WatchOutcome::Stopped {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Releases the lock, and keeps the session.
+    async fn release(
+        &self,
+        caller: &Caller,
+        containment: &mut Containment<'_>,
+        session: u64,
+    ) -> Infallible {
+        loop {
+            let release = async {
+                containment.end().await?;
+                write(caller, Op::ReleaseLock { lock: self.lock.clone(), session }).await
+            };
+            let Err(error) = release.await else { return std::future::pending().await };
+            tracing::warn!(job = self.lock, "cannot hand over the job; retrying: {error:#}");
+            sleep(RENEWAL_INTERVAL).await;
+        }
+    }
+}
+
+/// Takes `lock` if no other job has it. This node's view then includes all that earlier holders wrote.
+async fn try_lock(
+    caller: &Caller,
+    raft: &RaftStore,
+    lock: &str,
+    session: u64,
+) -> anyhow::Result<Option<Fence>> {
+    let value = caller.node.name.clone().into();
+    let op = Op::AcquireLock { lock: lock.to_owned(), session, permits: 1, value, wait: true };
+    let written = write(caller, op).await?;
+    let Reply::Lock { token, granted } = written.reply else {
+        bail!("cannot take the lock: {:?}", written.reply);
+    };
+    if !granted {
+        // The next holder is chosen when the lock is free, and not by its queue.
+        write(caller, Op::ReleaseLock { lock: lock.to_owned(), session }).await?;
+    }
+    raft.wait_for_revision(written.revision).await?;
+    Ok(granted.then(|| Fence { lock: lock.to_owned(), token }))
 }
 
 /// Waits until the job returns, and returns its failure, if any.

@@ -1,10 +1,10 @@
-//! The loop of the node that holds a queue's lock.
+//! The loop of the node that holds a queue's lock, or has just handed it over.
 //!
 //! It compares the keys in this node's view with its tasks, and commits the difference. The view may
 //! be stale, because a batch reads each row again. A batch that fails, even with an unknown outcome,
 //! therefore needs no recovery.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::iter::successors;
 use std::sync::{Arc, Once, Weak};
 use std::time::Duration;
@@ -13,23 +13,23 @@ use axum::BoxError;
 use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{JobRow, QueueKeys};
+use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys};
 use hearthdb_store::{Code, Error, Id, Result, Store};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{sleep, timeout};
+use tracing::Instrument;
 
-use crate::singleton::{JobStart, PollTracker};
+use crate::leader_clock::LeaderClock;
+use crate::singleton::{Interruption, JobStart, PollTracker, worker_lock, worker_lock_prefix};
 use crate::worker::Worker;
-use crate::worker::batch::{BATCH_ROWS_MAX, Batch, Outcome, Step};
+use crate::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
 use crate::worker::job::Job;
+use crate::worker::plan::{POLL_INTERVAL, Planner, WAIT_MAX};
 
 /// The delay after a failed batch. It doubles while batches keep failing.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
-const SUSPECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time to wait, because the cluster clock may be corrected meanwhile.
-const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// Dropping the dispatcher cancels its handlers.
 pub(super) struct Dispatcher<'a> {
@@ -37,15 +37,18 @@ pub(super) struct Dispatcher<'a> {
     queue: QueueOptions,
     raft: &'a RaftStore,
     node: Weak<NodeState>,
-    /// Fenced by the queue's lock.
+    /// Fenced by the worker's own lock.
     store: Store,
-    is_after_crash: bool,
+    session: u64,
+    interruption: Interruption,
+    hand_over: Arc<Notify>,
+    leader_clock: LeaderClock,
     tracker: PollTracker,
     tasks: JoinSet<Result<(), String>>,
-    /// The job and the attempt of each task.
-    running: HashMap<task::Id, (Id, u32)>,
+    /// The job of each task.
+    running: HashMap<task::Id, Id>,
     /// The results that are not recorded yet. They precede all claims, which bounds their number.
-    ended: Vec<(Id, Step)>,
+    ended: Vec<Step>,
     retry_delay: Duration,
     invalid_key_warning: Once,
 }
@@ -57,14 +60,17 @@ impl<'a> Dispatcher<'a> {
         node: Weak<NodeState>,
         start: JobStart,
     ) -> Self {
-        let JobStart { store, is_after_crash, tracker } = start;
+        let JobStart { store, session, interruption, hand_over, tracker } = start;
         Self {
             worker,
             queue: worker.declaration.queue,
             raft,
             node,
             store,
-            is_after_crash,
+            session,
+            interruption,
+            hand_over,
+            leader_clock: LeaderClock::default(),
             tracker,
             tasks: JoinSet::new(),
             running: HashMap::new(),
@@ -77,10 +83,13 @@ impl<'a> Dispatcher<'a> {
     /// Runs jobs until `stopped` becomes true. Fails if another node must take over.
     pub(super) async fn run(mut self, mut stopped: watch::Receiver<bool>) -> Result<()> {
         while !*stopped.borrow() {
+            let wall_ms = self.wall_ms().await;
             self.collect_results();
             let (view, _) = self.raft.local_view().map_err(cannot_read)?;
-            let (revision, (steps, wait)) = (view.revision(), self.plan(&view));
+            let revision = view.revision();
+            let (claims, wait) = self.plan(&view, wall_ms);
             drop(view);
+            let steps = [self.ended.clone(), claims].concat();
             if !steps.is_empty() {
                 self.commit(&steps).await?;
                 continue;
@@ -93,7 +102,11 @@ impl<'a> Dispatcher<'a> {
                 _ = changed, if self.free_slots() > 0 => {}
             }
         }
-        if let Ok(drained) = timeout(self.worker.drain_timeout, self.drain()).await {
+        // A worker of the previous release would run the claimed jobs again at once.
+        if !self.tasks.is_empty() && self.is_extended() {
+            self.hand_over.notify_one();
+        }
+        if let Ok(drained) = timeout(self.worker.drain_timeout(), self.drain()).await {
             return drained;
         }
         self.tasks.abort_all();
@@ -118,55 +131,56 @@ impl<'a> Dispatcher<'a> {
         self.worker.declaration.concurrency - self.tasks.len()
     }
 
-    /// Returns the next steps and, if there are none, the time until a job is due.
-    fn plan(&self, view: &State) -> (Vec<(Id, Step)>, Duration) {
-        let (keys, mut steps) = (QueueKeys(self.queue.name), self.ended.clone());
-        if self.free_slots() == 0 {
-            return (steps, WAIT_MAX);
-        }
-        if self.node.upgrade().is_some_and(|node| node.jobs.has_suspect()) {
-            return (steps, SUSPECT_CHECK_INTERVAL);
-        }
-        let running = self.running.values().map(|(id, _)| *id);
-        let mut known: HashSet<_> = running.chain(steps.iter().map(|(id, _)| *id)).collect();
-        let claimed = view.range(&KeyRange::prefix(keys.running_prefix()));
-        let claimed =
-            claimed.filter_map(|(key, _)| self.warn_if_none(key, keys.parse_running(key)));
-        let interrupted = claimed.filter(|id| known.insert(*id));
-        let resume = Step::Resume { is_after_crash: self.is_after_crash };
-        steps.extend(interrupted.take(BATCH_ROWS_MAX).map(|id| (id, resume.clone())));
-
-        let now_ms = self.raft.now_ms();
-        let waiting = view.range(&KeyRange::prefix(keys.waiting_prefix()));
-        let waiting =
-            waiting.filter_map(|(key, _)| self.warn_if_none(key, keys.parse_waiting(key)));
-        let unclaimed = waiting.filter(|(_, id)| known.insert(*id));
-        for (due_ms, id) in unclaimed.take(self.free_slots().min(BATCH_ROWS_MAX)) {
-            if due_ms > now_ms {
-                return (steps, Duration::from_millis(due_ms - now_ms).min(WAIT_MAX));
-            }
-            steps.push((id, Step::Start { due_ms }));
-        }
-        (steps, WAIT_MAX)
+    fn is_extended(&self) -> bool {
+        self.raft.unchecked_view().feature_level() >= EXTENDED_LEVEL
     }
 
-    fn warn_if_none<T>(&self, key: &[u8], parsed: Option<T>) -> Option<T> {
-        if parsed.is_none() {
-            self.invalid_key_warning.call_once(|| {
-                let key = key.escape_ascii();
-                tracing::warn!(%key, "this key in a queue is not that of a job. Delete it");
-            });
+    /// Reads the leader's wall clock, if a job waits for it.
+    async fn wall_ms(&mut self) -> Option<u64> {
+        let scheduled = QueueKeys(self.queue.name).state_prefix(JobState::Scheduled);
+        let is_needed = self.raft.unchecked_view().scan_prefix(scheduled).next().is_some();
+        if is_needed { self.leader_clock.now_ms(self.raft).await } else { None }
+    }
+
+    /// Returns the next claims and, if there are none, the time until there may be one.
+    fn plan(&self, view: &State, wall_ms: Option<u64>) -> (Vec<Step>, Duration) {
+        if self.free_slots() == 0 {
+            return (Vec::new(), WAIT_MAX);
         }
-        parsed
+        let keys = QueueKeys(self.queue.name);
+        if self.node.upgrade().is_some_and(|node| node.jobs.has_suspect()) {
+            return (Vec::new(), POLL_INTERVAL);
+        }
+        let own_lock = worker_lock(self.queue.name, self.session);
+        let has_predecessor = view
+            .lock_names(&worker_lock_prefix(self.queue.name), None)
+            .any(|lock| lock != own_lock && view.job_holding(lock).is_some());
+        let planner = Planner {
+            view,
+            keys,
+            now_ms: self.raft.now_ms(),
+            wall_ms,
+            has_predecessor,
+            invalid_key_warning: &self.invalid_key_warning,
+        };
+        let own = self.running.values().copied().chain(self.ended.iter().map(|(job, _)| job.id));
+        planner.claims(own, self.free_slots())
     }
 
     /// Commits a batch of `steps`, which begin with `self.ended`, or else pauses.
-    async fn commit(&mut self, steps: &[(Id, Step)]) -> Result<()> {
-        let (store, queue, slots) = (&self.store, self.queue, self.free_slots());
+    async fn commit(&mut self, steps: &[Step]) -> Result<()> {
+        let queue = self.queue;
         let write = |is_store_full| {
-            store.transact(async move |tx| {
-                Batch::new(queue, is_store_full).write(tx, steps, slots).await
-            })
+            let options = BatchOptions {
+                queue,
+                session: self.session,
+                interruption: self.interruption,
+                now_ms: self.raft.now_ms(),
+                is_extended: self.is_extended(),
+                is_store_full,
+                claims_max: self.free_slots(),
+            };
+            self.store.transact(async move |tx| Batch::write(tx, steps, options).await)
         };
         let written = match write(false).await {
             Err(error) if error.code() == Code::StorageFull => write(true).await,
@@ -191,11 +205,12 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
-    fn start(&mut self, id: Id, JobRow { attempts: attempt, payload, .. }: JobRow) {
-        let job = Job { store: self.store.clone(), queue: self.queue.name, id, attempt };
-        let (handler, time_max) =
-            (Arc::clone(&self.worker.declaration.handler), self.queue.timeout);
-        let task = self.tasks.spawn(self.tracker.clone().track(async move {
+    fn start(&mut self, id: Id, row: JobRow) {
+        let JobRow { attempts: attempt, scheduled_at_ms, payload, .. } = row;
+        let QueueOptions { name: queue, timeout: time_max, .. } = self.queue;
+        let job = Job { store: self.store.clone(), queue, id, attempt, scheduled_at_ms };
+        let handler = Arc::clone(&self.worker.declaration.handler);
+        let run = async move {
             // This is retried too, because a later version of the application may decode it.
             let work = handler(job, payload.get())
                 .map_err(|error| format!("cannot decode the payload: {error}"))?;
@@ -204,8 +219,11 @@ impl<'a> Dispatcher<'a> {
                 Ok(result) => result.map_err(|error| describe(&error)),
                 Err(_) => Err(format!("the attempt exceeded the queue's timeout of {time_max:?}")),
             }
-        }));
-        self.running.insert(task.id(), (id, attempt));
+        };
+        // At this level, the span's fields are on the handler's lines whatever the log level.
+        let span = tracing::error_span!(target: "hearth", "job", queue, job = %id, attempt);
+        let task = self.tasks.spawn(self.tracker.clone().track(run.instrument(span)));
+        self.running.insert(task.id(), id);
     }
 
     fn collect_results(&mut self) {
@@ -216,12 +234,13 @@ impl<'a> Dispatcher<'a> {
 
     fn end(&mut self, result: Result<(task::Id, Result<(), String>), JoinError>) {
         let task = result.as_ref().map_or_else(JoinError::id, |(task, _)| *task);
-        self.ended.extend(self.running.remove(&task).map(|(id, attempt)| match result {
-            Ok((_, Ok(()))) => (id, Step::Complete),
-            Ok((_, Err(error))) => (id, Step::Fail(error)),
-            Err(error) if error.is_cancelled() => (id, Step::Release { attempt }),
-            Err(panic) => (id, Step::Fail(panic.to_string())),
-        }));
+        let action = match result {
+            Ok((_, Ok(()))) => Action::Complete,
+            Ok((_, Err(error))) => Action::Fail(error),
+            Err(error) if error.is_cancelled() => Action::Release,
+            Err(panic) => Action::Fail(panic.to_string()),
+        };
+        self.ended.extend(self.running.remove(&task).map(|id| (JobLocation::running(id), action)));
     }
 
     fn report(&self, job: Id, outcome: Outcome, error: Option<String>) {
@@ -236,6 +255,9 @@ impl<'a> Dispatcher<'a> {
                 tracing::warn!(queue, %job, error, "an attempt failed; the job will run again");
             }
             Outcome::Interrupted => tracing::info!(queue, %job, "an interrupted job runs again"),
+            Outcome::Superseded => {
+                tracing::warn!(queue, %job, error, "an attempt failed; its job was replaced or cancelled");
+            }
             Outcome::Failed => {
                 tracing::error!(queue, %job, error, "a job failed. Retry it with hearth queue retry");
             }

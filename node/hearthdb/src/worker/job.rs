@@ -1,6 +1,8 @@
 //! The handle that a handler has to its job.
 
-use hearthdb_store::queue::layout::{JobRow, QueueKeys};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use hearthdb_store::queue::layout::{JobLocation, JobRow, QueueKeys};
 use hearthdb_store::{Code, Error, Id, Result, Store, Transaction};
 
 /// One attempt of a job, which the handler of [`App::worker`](crate::App::worker) receives.
@@ -10,6 +12,7 @@ pub struct Job {
     pub(super) queue: &'static str,
     pub(super) id: Id,
     pub(super) attempt: u32,
+    pub(super) scheduled_at_ms: Option<u64>,
 }
 
 impl Job {
@@ -23,6 +26,12 @@ impl Job {
     /// and an operator's retry begins at 1 again.
     pub fn attempt(&self) -> u32 {
         self.attempt
+    }
+
+    /// Returns the slot of a [schedule](crate::App::schedule), or the time for which the job was
+    /// [enqueued](crate::request::Enqueue::at). Other jobs have none.
+    pub fn scheduled_at(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.scheduled_at_ms?))
     }
 
     /// Returns a store that acts as the application. Its writes stay if the attempt fails, so the next
@@ -44,18 +53,21 @@ impl Job {
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
-        let (key, attempt) = (QueueKeys(self.queue).running(self.id), self.attempt);
-        let transaction = self.store.transact(async move |tx| {
-            take_claim(tx, key, attempt).await?;
+        let Self { store, queue, id, attempt, .. } = self;
+        let transaction = store.transact(async move |tx| {
+            take_claim(tx, QueueKeys(queue), id, attempt).await?;
             body(tx).await
         });
         transaction.await
     }
 }
 
-async fn take_claim(tx: &Transaction, key: String, attempt: u32) -> Result<()> {
-    match tx.take_job(key).await? {
-        Some(json) if JobRow::decode(&json)?.attempts == attempt => Ok(()),
+async fn take_claim(tx: &Transaction, keys: QueueKeys<'_>, id: Id, attempt: u32) -> Result<()> {
+    let json = tx.take_job(keys, JobLocation::running(id)).await?;
+    match json.as_deref().map(JobRow::decode).transpose()? {
+        Some(row) if row.attempts == attempt => {
+            tx.move_job_key(keys, &row, id, None).await.map(drop)
+        }
         _ => {
             let detail = "this attempt has ended, or its job was deleted. Nothing was changed. \
                 Call Job::transact before the handler returns";

@@ -6,7 +6,10 @@
 //! **Invariants.**
 //! - An attempt is committed before its handler starts, so a job that crashes its node runs out of
 //!   attempts.
-//! - A claimed row without a task was interrupted. The fence keeps its former worker from committing.
+//! - A worker that stops hands the queue over at once, and keeps its own lock until its jobs have ended.
+//!   Once no other worker has a lock, a claimed row without a task was interrupted, and the fence keeps
+//!   its former worker from committing.
+//! - No job starts while a claimed row or a task has the same key.
 //! - A job's transaction reads and deletes the claimed row, so at most one commits.
 //!
 //! This module and `app` import each other, so that `App::worker` is documented beside its implementation.
@@ -14,6 +17,7 @@
 mod batch;
 mod dispatcher;
 pub(crate) mod job;
+mod plan;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +41,8 @@ use crate::worker::dispatcher::Dispatcher;
 use crate::worker::job::Job;
 
 const CONCURRENCY_MAX: usize = 1024;
+/// Maximum part of `shutdown_timeout` that is reserved for recording results and closing the session.
+const SHUTDOWN_RESERVE_MAX: Duration = Duration::from_secs(4);
 
 /// Decodes a payload, and calls the application's function.
 type Handler =
@@ -51,7 +57,7 @@ pub(crate) struct WorkerDeclaration {
 
 impl App {
     /// Runs the jobs of `queue` in the order of their due times, at most `concurrency` at once. One
-    /// node does that for the whole cluster, and another takes over if it fails.
+    /// node does that for the whole cluster, and another takes over if it stops or fails.
     ///
     /// A job is complete when [`Job::transact`] commits, or `handler` returns `Ok`. After an error, a
     /// panic, a timeout or a crash, it runs again, until it has no [attempts](Queue::attempts) left.
@@ -101,8 +107,7 @@ impl App {
 pub(crate) struct Worker {
     declaration: WorkerDeclaration,
     outcomes: IntCounterVec,
-    /// Time for which running jobs may finish when the node stops.
-    drain_timeout: Duration,
+    shutdown_timeout: Duration,
     /// Held by the dispatcher, while this node has one.
     dispatching: Mutex<()>,
 }
@@ -133,11 +138,10 @@ impl Worker {
             for outcome in batch::Outcome::ALL {
                 outcomes.with_label_values(&[name, outcome.label()]);
             }
-            let (outcomes, drain_timeout) = (outcomes.clone(), shutdown_timeout / 2);
             workers.push(Self {
                 declaration,
-                outcomes,
-                drain_timeout,
+                outcomes: outcomes.clone(),
+                shutdown_timeout,
                 dispatching: <_>::default(),
             });
         }
@@ -147,6 +151,11 @@ impl Worker {
     /// Returns the name of the queue's lock.
     pub(crate) fn lock(&self) -> String {
         [PREFIX, self.declaration.queue.name].concat()
+    }
+
+    /// Returns the time for which running jobs may finish when the node stops.
+    fn drain_timeout(&self) -> Duration {
+        self.shutdown_timeout - (self.shutdown_timeout / 4).min(SHUTDOWN_RESERVE_MAX)
     }
 
     /// Competes for the queue and runs its jobs, until `stopped` becomes true and they have ended.
@@ -165,13 +174,13 @@ impl Worker {
             }
             .boxed()
         };
-        // The running jobs need the queue's lock to commit, so it is released last.
+        // The running jobs need the session to commit, so it is closed last.
         let (release, released) = watch::channel(false);
         let drain = async {
             if stopped.wait_for(|stopped| *stopped).await.is_err() {
                 return;
             }
-            let time_max = worker.drain_timeout + worker.drain_timeout / 2;
+            let time_max = worker.drain_timeout() / 2 + worker.shutdown_timeout / 2;
             if timeout(time_max, worker.dispatching.lock()).await.is_err() {
                 tracing::warn!(queue, "some results were not recorded; those jobs will run again");
             }

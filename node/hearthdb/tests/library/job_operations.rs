@@ -7,6 +7,7 @@ use axum::routing::get;
 use futures_util::TryStreamExt;
 use hearth::{App, Code, Error, Job, Node, Queue, Result, Role, Store, Table};
 use hearth_client::options::Options;
+use hearthdb_store::queue::layout::JobState;
 use hearthdb_testkit::http::Client;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
@@ -42,8 +43,8 @@ async fn start_in(directory: &Path, app: App, flags: &[&str]) -> (Node, Client) 
 }
 
 async fn wait_for_failed_jobs(api: &Client, failed: u64) {
-    let expected = json!({"name": "work", "node": "n1", "waiting": 0, "running": 0,
-        "failed": failed, "overdue_ms": 0});
+    let expected = json!({"name": "work", "node": "n1", "paused": false, "waiting": 0,
+        "scheduled": 0, "running": 0, "retrying": 0, "failed": failed, "overdue_ms": 0});
     let is_idle = async || api.get_json("v1/cluster").await.unwrap()["queues"][0] == expected;
     wait_until("only the failed jobs are left", is_idle).await;
 }
@@ -103,8 +104,8 @@ async fn jobs_start_and_finish_on_a_full_store() {
         let directory = tempfile::tempdir().unwrap();
         let (node, _) = start_in(directory.path(), empty_app(), before).await;
         let store = node.store();
-        for succeeds in [false, false, true] {
-            write(&store, |tx| drop(tx.enqueue(WORK, &succeeds))).await.unwrap();
+        for (key, succeeds) in [false, false, true].into_iter().enumerate() {
+            write(&store, |tx| drop(tx.enqueue(WORK, &succeeds).key(key))).await.unwrap();
         }
         let mut next = 0;
         for rows in [500, 50, 5, 1] {
@@ -127,9 +128,9 @@ async fn jobs_start_and_finish_on_a_full_store() {
         let operator =
             hearth_client::client::Client::new(vec![node.http_address().into()], options);
         let operator = operator.unwrap().store();
-        let failed: Vec<_> = operator.failed_jobs("work").try_collect().await.unwrap();
-        assert!(operator.retry_failed_job("work", failed[0].0).await.unwrap());
-        assert!(operator.delete_failed_job("work", failed[1].0).await.unwrap());
+        let failed: Vec<_> = operator.jobs("work", JobState::Failed).try_collect().await.unwrap();
+        assert!(operator.retry_job("work", failed[0].0).await.unwrap());
+        assert!(operator.delete_job("work", failed[1].0).await.unwrap());
         wait_for_failed_jobs(&api, 1).await;
         assert!(job.transact(async |tx| tx.delete_range(EVENTS, ..).await).await.unwrap() > 0);
         node.shutdown().await.unwrap();
@@ -162,6 +163,10 @@ async fn handler_enqueues_for_a_writer_that_cannot_access_the_jobs() {
         write(&handler, |tx| _ = (enqueue(tx), put(tx))).await
     };
     enqueue_and_put("events/a").await.unwrap();
+    for succeeds in [false, true] {
+        write(&handler, |tx| drop(tx.enqueue(WORK, &succeeds).key("k"))).await.unwrap();
+    }
+    write(&handler, |tx| tx.cancel_job(WORK, "k")).await.unwrap();
     let rows = cluster.store(0).list(JOB_ROWS).await.unwrap();
     let row = JOB_ROWS.key(&rows[0].name);
     for result in [
@@ -170,6 +175,7 @@ async fn handler_enqueues_for_a_writer_that_cannot_access_the_jobs() {
         handler.get(row.clone()).await.map(drop),
         handler.delete(row).await.map(drop),
         write(&reader, enqueue).await,
+        write(&reader, |tx| drop(tx.enqueue(WORK, &true).key("k"))).await,
         write(&remote_as(&cluster, 0, writer.token()), enqueue).await,
     ] {
         assert_eq!(result.unwrap_err().code(), Code::Forbidden);

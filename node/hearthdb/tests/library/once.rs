@@ -117,7 +117,10 @@ async fn replays_only_the_same_request_of_the_same_user() {
         ("POST /invalid", &["b"], "", "invalid_key"),
         ("POST /lossy", &["b"], "", "0"),
         ("POST /lossy", &["b"], "", "0 again"),
+        ("POST /lossy", &[], "", "0"),
         ("POST /text/ann/16383", &["c"], "", "internal"),
+        ("POST /text/ann/16383", &[], "", "internal"),
+        ("POST /text/ann/1", &[], "12345", "413"),
         ("POST /add/ann", &["c"], "true", "422"),
         ("POST /text/ann/1", &["c"], "12345", "413"),
         ("POST /add/ann", &["c", "c"], "1", "invalid_header"),
@@ -214,8 +217,8 @@ async fn unknown_outcome_is_retryable_only_if_every_write_is_deduplicated() {
 #[tokio::test]
 async fn heaviest_users_are_refused_first_and_replays_still_work() {
     let mut cluster = start(1, serving(router()), &["--idempotency-bytes-max=160KiB"]).await;
-    // Each record takes a little over 10 of the 120 KiB.
-    for (user, accepted) in [("a", 11), ("b", 1), ("c", 0)] {
+    // Each record takes a little over 10 of the 120 KiB, and the reserve has another 20.
+    for (user, accepted) in [("a", 11), ("b", 1), ("c", 1), ("d", 1), ("e", 0)] {
         let (client, line) = (&client(&cluster, 0), &format!("POST /text/{user}/10000"));
         for key in 0..accepted {
             assert_eq!(send(client, line, &[&key.to_string()], "").await.status, 200, "{user}");
@@ -276,4 +279,22 @@ async fn records_are_out_of_reach_of_clients() {
     let response =
         outside.oneshot(Request::post("/lossy").body(String::new()).unwrap()).await.unwrap();
     assert!(response.extensions().get::<Error>().unwrap().detail().contains("only within a node"));
+}
+
+#[tokio::test]
+async fn ten_greedy_users_do_not_lock_out_an_eleventh() {
+    let cluster = start(1, serving(router()), &["--idempotency-bytes-max=4MiB"]).await;
+    let client = client(&cluster, 0);
+    let status = async |user: usize, bytes: usize, key: usize| {
+        send(&client, &format!("POST /text/{user}/{bytes}"), &[&key.to_string()], "").await.status
+    };
+    assert_eq!(status(10, 5000, 0).await, 200);
+    // Each burst could take the reserve before any of its records is stored.
+    for burst in 0..4 {
+        join_all((0..100).map(|request| status(request % 10, 16_000, 100 * burst + request))).await;
+    }
+    assert_eq!(status(0, 16_000, 1000).await, 429);
+    assert_eq!(status(10, 10, 1).await, 200);
+    let quota = api(&cluster, 0).get_json("v1/cluster").await.unwrap()["quota"].take();
+    assert!(quota["idempotency_bytes"].as_u64() > Some(2 << 20), "{quota}");
 }

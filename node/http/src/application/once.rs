@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::HeaderMap;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearthdb_api::headers::IDEMPOTENCY_KEY;
@@ -42,8 +43,8 @@ use crate::application::{Exchange, Principal};
 /// }
 /// ```
 ///
-/// The key has 1 to 128 visible ASCII characters, or is a quoted string of that length. A request
-/// with a key is buffered, up to axum's `DefaultBodyLimit`.
+/// The key has 1 to 128 visible ASCII characters, or is a quoted string of that length. With or without
+/// one, the request is buffered, up to axum's `DefaultBodyLimit`.
 ///
 /// # Rejections
 /// Besides those of `E`: [`Code::InvalidHeader`] for a malformed or repeated header, and
@@ -72,7 +73,7 @@ impl OnceHandle {
     /// Like [`Store::transact`], but stores the result together with the writes. A repetition within
     /// `idempotency.once_window`, one hour by default, returns that result without running `body`,
     /// and its response has `Hearth-Idempotent-Replay: true`. An error is not stored. If the request
-    /// has no `Idempotency-Key`, this is a plain transaction.
+    /// has no `Idempotency-Key`, nothing is stored, but the result is converted and limited alike.
     ///
     /// `user` identifies the client that your application has authenticated. Each user of each
     /// [`Principal`] has separate keys. Pass `""` if the principal is enough, or if all clients may
@@ -84,6 +85,7 @@ impl OnceHandle {
     /// # Errors
     /// Besides those of [`Store::transact`], of which an unknown outcome is retryable:
     /// - [`Code::IdempotencyKeyReused`] if the key was used with another method, path, query or body.
+    ///   The boundary of a multipart body may differ.
     /// - [`Code::IdempotencyFull`] if the user's share of `idempotency.bytes_max` is used up.
     /// - [`Code::ResultTooLarge`] if the result exceeds 16 KiB.
     /// - [`Code::UnexpectedValue`] if the stored result is not an `R`. `body` does not run again.
@@ -93,8 +95,7 @@ impl OnceHandle {
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
-        let Some(request) = self.request else { return self.store.transact(body).await };
-        let request = request.of_user(&user.to_string());
+        let request = self.request.map(|request| request.of_user(&user.to_string()));
         let (result, is_replay) = self.store.transact_once(request, body).await?;
         self.exchange.is_replay.store(is_replay, Ordering::Relaxed);
         Ok(result)
@@ -111,17 +112,36 @@ impl KeyedRequest {
     /// The fingerprint covers the user too, so a collision of IDs causes a refusal, not a replay.
     fn of_user(&self, user: &str) -> OnceRequest {
         let scope = hash([self.principal.as_bytes(), user.as_bytes()]);
-        let key = hash([&scope, self.key.as_bytes()]);
+        let key = hash([&scope[..], self.key.as_bytes()]);
         let mut request = OnceRequest::default();
         request.id[..4].copy_from_slice(&scope[..4]);
         request.id[4..].copy_from_slice(&key[..9]);
-        request.fingerprint.copy_from_slice(&hash([&key, &self.contents])[..16]);
+        request.fingerprint.copy_from_slice(&hash([&key[..], &self.contents])[..16]);
         request
     }
 }
 
+/// Hashes a request without the boundary of a multipart body, which clients choose anew each time.
+fn hash_contents(method: &str, target: &str, headers: &HeaderMap, body: &[u8]) -> [u8; 32] {
+    let head = [method.as_bytes(), target.as_bytes()];
+    let Some(delimiter) = multipart_delimiter(headers) else {
+        return hash(head.into_iter().chain([body]));
+    };
+    let mut start = 0;
+    let ends = memchr::memmem::find_iter(body, &delimiter).chain([body.len()]);
+    let parts = ends.map(|end| &body[std::mem::replace(&mut start, end + delimiter.len())..end]);
+    hash(head.into_iter().chain(parts))
+}
+
+/// Returns the text that separates the parts of a multipart body (RFC 2046, section 5.1.1).
+fn multipart_delimiter(headers: &HeaderMap) -> Option<String> {
+    let media_type: mime::Mime = headers.get(CONTENT_TYPE)?.to_str().ok()?.parse().ok()?;
+    let boundary = media_type.get_param(mime::BOUNDARY)?;
+    (media_type.type_() == mime::MULTIPART).then(|| format!("--{boundary}"))
+}
+
 /// Returns the SHA-256 of `parts`, each preceded by its length.
-fn hash<const N: usize>(parts: [&[u8]; N]) -> [u8; 32] {
+fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> [u8; 32] {
     let mut context = Context::new(&SHA256);
     for part in parts {
         context.update(&(part.len() as u64).to_be_bytes());
@@ -136,25 +156,25 @@ impl<S: Send + Sync, M, E: FromRequest<S, M>> FromRequest<S, (M,)> for Once<E> {
     type Rejection = Response;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Response> {
-        let (mut head, mut body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let exchange = Arc::clone(Exchange::of(&head.extensions).map_err(Error::into_response)?);
         let store =
             Store::from_request_parts(&mut head, state).await.map_err(Error::into_response)?;
-        let mut request = None;
-        if let Some(key) = parse_key(&head.headers).map_err(Error::into_response)? {
-            let bytes = Bytes::from_request(Request::from_parts(head.clone(), body), state).await;
-            let bytes = bytes.map_err(IntoResponse::into_response)?;
+        let key = parse_key(&head.headers).map_err(Error::into_response)?;
+        // Also without a key, so that a route which works in a test does not fail for a real client.
+        let bytes = Bytes::from_request(Request::from_parts(head.clone(), body), state).await;
+        let bytes = bytes.map_err(IntoResponse::into_response)?;
+        let request = key.map(|key| {
             // The host differs between the nodes.
-            let target = exchange.uri.path_and_query().map_or("", |it| it.as_str());
+            let target = exchange.uri.path_and_query().map_or("", |target| target.as_str());
             let principal = head.extensions.get().and_then(Principal::name);
-            request = Some(KeyedRequest {
+            KeyedRequest {
                 principal: principal.unwrap_or_default().to_owned(),
                 key,
-                contents: hash([head.method.as_str().as_bytes(), target.as_bytes(), &bytes]),
-            });
-            body = bytes.into();
-        }
-        let inner = E::from_request(Request::from_parts(head, body), state).await;
+                contents: hash_contents(head.method.as_str(), target, &head.headers, &bytes),
+            }
+        });
+        let inner = E::from_request(Request::from_parts(head, bytes.into()), state).await;
         Ok(Self(
             OnceHandle { store, exchange, request },
             inner.map_err(IntoResponse::into_response)?,
@@ -197,10 +217,29 @@ fn unquote(text: &str) -> Option<String> {
 mod tests {
     use super::*;
 
+    #[test]
+    fn only_the_boundary_of_a_multipart_body_is_ignored() {
+        let contents = |media_type: &str, body: &str| {
+            let headers = HeaderMap::from_iter([(CONTENT_TYPE, media_type.parse().unwrap())]);
+            hash_contents("POST", "/", &headers, body.as_bytes())
+        };
+        let first = contents("multipart/form-data; boundary=A", "--A\r\n\r\nxy\r\n--A--");
+        for (media_type, body, is_same) in [
+            ("multipart/form-data; boundary=BB", "--BB\r\n\r\nxy\r\n--BB--", true),
+            ("Multipart/Form-Data; Boundary=\"a b\"", "--a b\r\n\r\nxy\r\n--a b--", true),
+            ("multipart/form-data; boundary=B", "--B\r\n\r\nxz\r\n--B--", false),
+            ("multipart/form-data; boundary=B", "--B\r\n\r\nx--By\r\n--B--", false),
+            ("multipart/form-data; boundary=B", "--A\r\n\r\nxy\r\n--A--", false),
+            ("text/plain; boundary=B", "--B\r\n\r\nxy\r\n--B--", false),
+        ] {
+            assert_eq!(contents(media_type, body) == first, is_same, "{media_type} {body:?}");
+        }
+    }
+
     /// Another version of the application must find the records of this one.
     #[test]
     fn hashes_are_frozen() {
-        let contents = hash([b"POST", b"/a?b", b"c"]);
+        let contents = hash_contents("POST", "/a?b", &HeaderMap::new(), b"c");
         let request =
             KeyedRequest { principal: "p".into(), key: "k".into(), contents }.of_user("u");
         assert_eq!(request.id, [160, 102, 71, 80, 136, 215, 105, 106, 254, 250, 78, 10, 236]);

@@ -5,12 +5,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::OnceLock;
+use std::time::{Instant, UNIX_EPOCH};
 
-use hearthdb_api::cluster::{QueueStatus, SingletonStatus};
+use hearthdb_api::cluster::{ClusterClock, QueueStatus, SingletonStatus};
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
 use hearthdb_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
-use hearthdb_store::queue::layout::QueueKeys;
+use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
@@ -24,14 +25,21 @@ pub struct Jobs {
     pub log_throttle: LogThrottle,
     /// Held by a job that is suspected of crashing nodes, while it starts.
     pub trial: tokio::sync::Mutex<()>,
+    /// The first session that this process opened for a job. It orders the starts of the nodes.
+    pub first_session: OnceLock<u64>,
+    /// The start of this process.
+    pub started: Instant,
     locks: OnceLock<Vec<String>>,
     /// The locks of the jobs that wait for a voter that they may have crashed.
     suspects: Mutex<BTreeSet<String>>,
     set_aside: IntGaugeVec,
     failures: IntCounterVec,
     active: IntGaugeVec,
+    paused: IntGaugeVec,
     waiting: IntGaugeVec,
+    scheduled: IntGaugeVec,
     running: IntGaugeVec,
+    retrying: IntGaugeVec,
     failed: IntGaugeVec,
     overdue: IntGaugeVec,
 }
@@ -42,6 +50,8 @@ impl Jobs {
         Ok(Self {
             log_throttle: LogThrottle::default(),
             trial: tokio::sync::Mutex::default(),
+            first_session: OnceLock::new(),
+            started: Instant::now(),
             locks: OnceLock::new(),
             suspects: Mutex::default(),
             set_aside: gauge_vec(
@@ -63,6 +73,15 @@ impl Jobs {
                 "1 if this node runs the singleton or the queue's worker, and 0 otherwise.",
                 "lock",
             )?,
+            paused: by_queue("hearth_queue_paused", "1 if the queue is paused, and 0 otherwise.")?,
+            scheduled: by_queue(
+                "hearth_queue_scheduled_jobs",
+                "Number of jobs that were enqueued for a time, and have not started.",
+            )?,
+            retrying: by_queue(
+                "hearth_queue_retrying_jobs",
+                "Number of jobs that wait for another attempt.",
+            )?,
             waiting: by_queue(
                 "hearth_queue_waiting_jobs",
                 "Number of jobs that are due or delayed.",
@@ -74,7 +93,7 @@ impl Jobs {
             failed: by_queue("hearth_queue_failed_jobs", "Number of jobs without attempts left.")?,
             overdue: by_queue(
                 "hearth_queue_overdue_seconds",
-                "Time since the oldest waiting job became due, or 0.",
+                "Time since the oldest job that is not running became due, or 0.",
             )?,
         })
     }
@@ -114,7 +133,8 @@ impl Jobs {
         was_set_aside
     }
 
-    pub(crate) fn declared_locks(&self) -> impl Iterator<Item = &str> {
+    /// Returns the locks of this node's singletons and workers.
+    pub fn declared_locks(&self) -> impl Iterator<Item = &str> {
         self.locks.get().into_iter().flatten().map(String::as_str)
     }
 
@@ -146,8 +166,11 @@ impl Jobs {
     }
 
     pub(crate) fn update_gauges(&self, store: &RaftStore, own_name: &str) {
-        let (singletons, queues) = (self.singletons(store), self.queues(store));
-        for gauges in [&self.active, &self.waiting, &self.running, &self.failed, &self.overdue] {
+        let singletons = self.singletons(store);
+        let queues = self.queues(store);
+        let Self { active, paused, waiting, scheduled, running, retrying, failed, overdue, .. } =
+            self;
+        for gauges in [active, paused, waiting, scheduled, running, retrying, failed, overdue] {
             gauges.reset();
         }
         let set = |gauges: &IntGaugeVec, label: &str, value: u64| {
@@ -157,14 +180,28 @@ impl Jobs {
         for SingletonStatus { name, node } in singletons {
             set(&self.active, &name, is_own(node));
         }
-        for QueueStatus { name, node, waiting, running, failed, overdue_ms } in queues {
-            set(&self.active, &[QUEUE_PREFIX, &name].concat(), is_own(node));
-            set(&self.waiting, &name, waiting);
-            set(&self.running, &name, running);
-            set(&self.failed, &name, failed);
-            set(&self.overdue, &name, overdue_ms / 1000);
+        for queue in queues {
+            let name = &queue.name;
+            set(active, &[QUEUE_PREFIX, name].concat(), is_own(queue.node));
+            set(paused, name, queue.paused.into());
+            set(waiting, name, queue.waiting);
+            set(scheduled, name, queue.scheduled);
+            set(running, name, queue.running);
+            set(retrying, name, queue.retrying);
+            set(failed, name, queue.failed);
+            set(overdue, name, queue.overdue_ms / 1000);
         }
     }
+}
+
+/// Reads the cluster clock, from which a client computes the due time of a job.
+pub fn cluster_clock(store: &RaftStore) -> ClusterClock {
+    ClusterClock { clock_ms: store.now_ms(), level: store.unchecked_view().feature_level() }
+}
+
+/// Returns this machine's wall clock, in milliseconds since the Unix epoch.
+pub fn wall_clock_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 fn held_locks<'a>(view: &'a State, prefix: &'a str) -> impl Iterator<Item = &'a str> {
@@ -172,21 +209,29 @@ fn held_locks<'a>(view: &'a State, prefix: &'a str) -> impl Iterator<Item = &'a 
 }
 
 /// Returns the name of the node that runs the job with this lock.
-fn holder(view: &State, lock: &str) -> Option<String> {
+pub fn holder(view: &State, lock: &str) -> Option<String> {
     view.job_holding(lock).map(|entry| String::from_utf8_lossy(entry.request.value).into_owned())
 }
 
 fn queue_status(view: &State, name: &str, now_ms: u64) -> QueueStatus {
     let keys = QueueKeys(name);
-    let count = |prefix| view.count_client_keys(&KeyRange::prefix(prefix));
-    let mut waiting = view.scan_prefix(keys.waiting_prefix()).take(SEARCH_STEPS_MAX);
-    let oldest = waiting.find_map(|(key, _)| keys.parse_waiting(key));
+    let count = |state| view.count_client_keys(&KeyRange::prefix(keys.state_prefix(state)));
+    let overdue_ms = |state, now_ms: u64| {
+        let mut rows = view.scan_prefix(keys.state_prefix(state)).take(SEARCH_STEPS_MAX);
+        let oldest = rows.find_map(|(key, _)| keys.parse(key));
+        oldest.map_or(0, |job| now_ms.saturating_sub(job.due_ms))
+    };
     QueueStatus {
         name: name.to_owned(),
         node: holder(view, &[QUEUE_PREFIX, name].concat()),
-        waiting: count(keys.waiting_prefix()),
-        running: count(keys.running_prefix()),
-        failed: count(keys.failed_prefix()),
-        overdue_ms: oldest.map_or(0, |(due_ms, _)| now_ms.saturating_sub(due_ms)),
+        paused: keys.pauses().iter().any(|key| view.get(key).is_some()),
+        waiting: count(JobState::Waiting),
+        scheduled: count(JobState::Scheduled),
+        running: count(JobState::Running),
+        retrying: count(JobState::Retrying),
+        failed: count(JobState::Failed),
+        overdue_ms: overdue_ms(JobState::Waiting, now_ms)
+            .max(overdue_ms(JobState::Retrying, now_ms))
+            .max(overdue_ms(JobState::Scheduled, wall_clock_ms())),
     }
 }

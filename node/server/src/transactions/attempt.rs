@@ -120,6 +120,11 @@ impl LocalAttempt {
         if !self.caller.authorization.is_application() {
             self.authorize_read(&KeyRange::single(key)).await?;
         }
+        self.get_unchecked(key).await
+    }
+
+    /// Reads a key, whether or not the principal may.
+    pub(super) async fn get_unchecked(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
         if let Some(slot) = &self.slot {
             let range = KeyRange::single(key);
             if slot.pending.is_unknown(&range) {

@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use hearthdb_api::cluster::ClusterClock;
 use hearthdb_raft::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
@@ -12,6 +13,7 @@ use hearthdb_store::backend::{
 };
 use hearthdb_store::{Entry, Result};
 
+use crate::request::jobs;
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::local_store::LocalStore;
 use crate::transactions::{commit, confirm, once};
@@ -57,8 +59,12 @@ impl Attempt for LocalAttempt {
         Box::pin(async move { Ok(self.list(request).await?) })
     }
 
-    fn cluster_clock_ms(&self) -> Option<u64> {
-        self.caller.node.store.get().map(|store| store.now_ms())
+    fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
+        Box::pin(async move { Ok(self.get_unchecked(key).await?) })
+    }
+
+    fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {
+        Box::pin(async move { Ok(jobs::cluster_clock(self.caller.store().await?)) })
     }
 
     fn once_record(&self, request: &OnceRequest) -> Result<Option<Bytes>> {

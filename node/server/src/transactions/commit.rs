@@ -80,9 +80,16 @@ async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> 
     if caller.authorization.is_application() {
         return Ok(());
     }
+    // The closure's own reads were authorized, so a refused one is that of a job's key.
+    for (key, _) in commit.reads.keys.iter().filter(|(key, _)| key.starts_with(QUEUE_PREFIX)) {
+        caller.is_enqueuer |=
+            caller.authorize(Action::Read, "key", &KeyRange::single(key)).is_err();
+    }
     for operation in &commit.operations {
         let keys = written_keys(operation);
-        if matches!(operation, Operation::Put { key, .. } if commit.enqueued.contains(key)) {
+        if let Operation::Put { key, .. } | Operation::Delete { key } = operation
+            && commit.enqueued.contains(key)
+        {
             caller.is_enqueuer |= caller.authorize(Action::Write, "key", &keys).is_err();
         } else {
             caller.authorize_update("key", &keys).await?;
@@ -121,9 +128,11 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     };
     drop((view, permit));
     caller.pace(cost).await?;
-    if let Some(key) = once_key.into_inner() {
-        once::add_record(&caller, &mut txn, key, once_record).await?;
-    }
+    let in_flight = &store.scheduler.once_records;
+    let _record_permit = match once_key.into_inner() {
+        Some(key) => once::add_record(in_flight, &caller, &mut txn, key, once_record).await?,
+        None => None,
+    };
     match store.send(caller, Op::Txn(txn), kind, slot, read_keys).await {
         Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
         Ok(_) => Ok(CommitOutcome::Committed),

@@ -1,28 +1,43 @@
 //! The keys and values of jobs. The format is frozen.
 //!
-//! A job is one row, which moves between three keys under `hearth/queues/NAME/`:
+//! A job is one row, which moves between these keys under `hearth/queues/NAME/`:
 //!
-//! | Key | The job |
-//! |---|---|
-//! | `waiting/DUE/ID` | may start at `DUE`: the cluster clock in milliseconds, with 20 digits |
-//! | `running/ID` | was claimed by a worker, which may have stopped since |
-//! | `failed/ID` | has no attempts left |
+//! | Key | The job | Since level |
+//! |---|---|---|
+//! | `waiting/DUE/ID` | may start at `DUE`: the cluster clock in milliseconds, with 20 digits | 10 |
+//! | `scheduled/DUE/ID` | may start at `DUE` on the leader's wall clock | 11 |
+//! | `running/ID` | was claimed by a worker, which may have stopped since | 10 |
+//! | `retrying/DUE/ID` | has failed an attempt, and may start again at `DUE` on the cluster clock | 11 |
+//! | `failed/ID` | has no attempts left | 10 |
 //!
-//! Counts and the oldest due time therefore need no values. A value is a JSON object with `payload`
-//! and, later, `attempts`, `crashes`, `error` and `failed_at_ms`. Other members are kept.
+//! Counts and the oldest due time therefore need no values. A value is a [`JobRow`].
+//!
+//! Level 11 adds two rows that are not jobs. No job starts while `paused` exists. `keys/KEY` has, as a
+//! JSON string, the [`JobLocation`] at which the latest job with that key waits, or last waited. It is
+//! deleted when that job ends, and a job that it no longer names does not start again.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 
-use crate::name::{decode_name, key_text};
+use crate::name::decode_name;
 use crate::{Code, Error, Id, Result};
 
 /// The prefix of all jobs.
 pub const PREFIX: &str = "hearth/queues/";
+/// The prefix of the cursors of schedules.
+pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
+/// While this key exists, all queues are paused.
+pub const ALL_PAUSED_KEY: &str = "hearth/queues/paused";
+/// The feature level of keys, times, pauses and the state [`JobState::Retrying`].
+pub const EXTENDED_LEVEL: u16 = 11;
+/// Maximum size of a job's key. Percent-encoding can triple it.
+pub const KEY_BYTES_MAX: usize = 128;
 /// Maximum size of a queue's name.
 pub const NAME_BYTES_MAX: usize = 64;
 /// Maximum size of a payload, as JSON.
@@ -39,6 +54,94 @@ pub const fn is_valid_name(name: &str) -> bool {
         rest = tail;
     }
     rest.is_empty() && !name.is_empty() && name.len() <= NAME_BYTES_MAX
+}
+
+/// The state of a job. The [module](self) describes each.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "see the table of the module")]
+pub enum JobState {
+    Waiting,
+    Scheduled,
+    Running,
+    Retrying,
+    Failed,
+}
+
+impl JobState {
+    /// All states.
+    pub const ALL: [Self; 5] =
+        [Self::Waiting, Self::Scheduled, Self::Running, Self::Retrying, Self::Failed];
+
+    /// Returns the name that keys and operators use.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Scheduled => "scheduled",
+            Self::Running => "running",
+            Self::Retrying => "retrying",
+            Self::Failed => "failed",
+        }
+    }
+
+    /// Returns the state with this [name](Self::name).
+    pub fn parse(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.name() == name)
+    }
+
+    /// Returns whether a job in this state waits for its due time.
+    pub fn has_due_time(self) -> bool {
+        !matches!(self, Self::Running | Self::Failed)
+    }
+}
+
+/// The key of a job, without the prefix of its queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct JobLocation {
+    /// The job's state.
+    pub state: JobState,
+    /// In milliseconds since the Unix epoch, or 0 if the state has no due time.
+    pub due_ms: u64,
+    /// The job's ID.
+    pub id: Id,
+}
+
+impl JobLocation {
+    /// Returns the location of a waiting job.
+    pub fn waiting(due_ms: u64, id: Id) -> Self {
+        Self { state: JobState::Waiting, due_ms, id }
+    }
+
+    /// Returns the location of a claimed job.
+    pub fn running(id: Id) -> Self {
+        Self { state: JobState::Running, due_ms: 0, id }
+    }
+
+    /// Returns the location of a failed job.
+    pub fn failed(id: Id) -> Self {
+        Self { state: JobState::Failed, due_ms: 0, id }
+    }
+
+    /// Reverses [`fmt::Display`].
+    pub fn parse(text: &str) -> Option<Self> {
+        let (state, rest) = text.split_once('/')?;
+        let state = JobState::parse(state)?;
+        if !state.has_due_time() {
+            return Some(Self { state, due_ms: 0, id: decode_name(rest, 0).ok()? });
+        }
+        let (due_ms, id) = rest.split_once('/')?;
+        Some(Self { state, due_ms: decode_name(due_ms, 0).ok()?, id: decode_name(id, 0).ok()? })
+    }
+}
+
+impl fmt::Display for JobLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { state, due_ms, id } = self;
+        if state.has_due_time() {
+            write!(f, "{}/{due_ms:020}/{id}", state.name())
+        } else {
+            write!(f, "{}/{id}", state.name())
+        }
+    }
 }
 
 /// The keys of the queue with this name.
@@ -58,52 +161,41 @@ impl<'a> QueueKeys<'a> {
         format!("{PREFIX}{}/", self.0)
     }
 
-    /// Returns the prefix of the waiting jobs, which sort by their due time.
-    pub fn waiting_prefix(self) -> String {
-        self.prefix() + "waiting/"
+    /// Returns the prefix of the jobs in `state`. They sort by their due time, and then by their ID.
+    pub fn state_prefix(self, state: JobState) -> String {
+        format!("{PREFIX}{}/{}/", self.0, state.name())
     }
 
-    /// Returns the prefix of the claimed jobs.
-    pub fn running_prefix(self) -> String {
-        self.prefix() + "running/"
+    /// Returns the key of a job.
+    pub fn job(self, location: JobLocation) -> String {
+        format!("{PREFIX}{}/{location}", self.0)
     }
 
-    /// Returns the prefix of the failed jobs.
-    pub fn failed_prefix(self) -> String {
-        self.prefix() + "failed/"
+    /// Reverses [`QueueKeys::job`].
+    pub fn parse(self, key: &[u8]) -> Option<JobLocation> {
+        let name = str::from_utf8(key).ok()?.strip_prefix(PREFIX)?;
+        JobLocation::parse(name.strip_prefix(self.0)?.strip_prefix('/')?)
     }
 
-    /// Returns the key of a waiting job.
-    pub fn waiting(self, due_ms: u64, id: Id) -> String {
-        format!("{}{due_ms:020}/{id}", self.waiting_prefix())
+    /// Returns the key of the row that names the latest job with `job_key`.
+    pub fn latest(self, job_key: &str) -> String {
+        format!("{PREFIX}{}/keys/{}", self.0, utf8_percent_encode(job_key, NON_ALPHANUMERIC))
     }
 
-    /// Returns the key of a claimed job.
-    pub fn running(self, id: Id) -> String {
-        key_text::<Id>(&self.running_prefix(), &id)
+    /// Returns the key that pauses only this queue.
+    pub fn paused(self) -> String {
+        self.prefix() + "paused"
     }
 
-    /// Returns the key of a failed job.
-    pub fn failed(self, id: Id) -> String {
-        key_text::<Id>(&self.failed_prefix(), &id)
-    }
-
-    /// Returns the due time and the ID, if `key` is that of a waiting job.
-    pub fn parse_waiting(self, key: &[u8]) -> Option<(u64, Id)> {
-        let name = str::from_utf8(key).ok()?.strip_prefix(&self.waiting_prefix())?;
-        let (due_ms, id) = name.split_once('/')?;
-        Some((decode_name(due_ms, 0).ok()?, decode_name(id, 0).ok()?))
-    }
-
-    /// Returns the ID, if `key` is that of a claimed job.
-    pub fn parse_running(self, key: &[u8]) -> Option<Id> {
-        decode_name(str::from_utf8(key).ok()?.strip_prefix(&self.running_prefix())?, 0).ok()
+    /// Returns the keys of which each pauses this queue.
+    pub fn pauses(self) -> [String; 2] {
+        [self.paused(), ALL_PAUSED_KEY.to_owned()]
     }
 }
 
 type Members = BTreeMap<String, Box<RawValue>>;
 
-/// The value of a job.
+/// The value of a job: a JSON object in which only `payload` is required. Unknown members are kept.
 #[derive(Debug, Serialize)]
 pub struct JobRow {
     /// The number of attempts that have started.
@@ -117,6 +209,18 @@ pub struct JobRow {
     /// The cluster clock when the job ran out of attempts.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_at_ms: Option<u64>,
+    /// The key with which the job was enqueued.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key: Option<String>,
+    /// The key that the job had until it failed. It has no effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub former_key: Option<String>,
+    /// The wall time for which the job was enqueued.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scheduled_at_ms: Option<u64>,
+    /// The session of the worker whose attempt has no recorded end.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub worker: Option<u64>,
     /// The argument of the handler, exactly as it was enqueued.
     pub payload: Box<RawValue>,
     #[serde(flatten)]
@@ -130,11 +234,17 @@ impl JobRow {
             return Err(not_a_job(format!("{} bytes; the limit is {ROW_BYTES_MAX}", json.len())));
         }
         let mut members: Members = serde_json::from_slice(json).map_err(not_a_job)?;
+        let key: Option<String> = take(&mut members, "key")?;
+        key.as_deref().map(check_key).transpose().map_err(not_a_job)?;
         Ok(Self {
             attempts: take(&mut members, "attempts")?.unwrap_or(0),
             crashes: take(&mut members, "crashes")?,
             error: take(&mut members, "error")?,
             failed_at_ms: take(&mut members, "failed_at_ms")?,
+            key,
+            former_key: take(&mut members, "former_key")?,
+            scheduled_at_ms: take(&mut members, "scheduled_at_ms")?,
+            worker: take(&mut members, "worker")?,
             payload: members.remove("payload").ok_or_else(|| not_a_job("it has no payload"))?,
             unknown: members,
         })
@@ -153,17 +263,43 @@ impl JobRow {
     }
 }
 
-/// Returns the value of a job that has not been attempted.
-pub(crate) fn new_row(payload: &[u8]) -> Result<Bytes> {
-    if payload.len() > PAYLOAD_BYTES_MAX {
-        let detail = format!(
-            "payload: {} bytes; the limit is {PAYLOAD_BYTES_MAX}. Put the data into a table, and \
-             enqueue its name",
-            payload.len()
-        );
-        return Err(Error::new(Code::BodyTooLarge, detail));
+/// Fails with [`Code::BodyTooLarge`] if the JSON of a payload exceeds its limit.
+pub(crate) fn check_payload(json: &[u8]) -> Result<()> {
+    if json.len() <= PAYLOAD_BYTES_MAX {
+        return Ok(());
     }
-    Ok([br#"{"payload":"#, payload, b"}"].concat().into())
+    let detail = format!(
+        "payload: {} bytes; the limit is {PAYLOAD_BYTES_MAX}. Put the data into a table, and \
+         enqueue its name",
+        json.len()
+    );
+    Err(Error::new(Code::BodyTooLarge, detail))
+}
+
+/// Fails with [`Code::InvalidKey`] if the key of a job is empty or too long.
+pub(crate) fn check_key(key: &str) -> Result<()> {
+    if (1..=KEY_BYTES_MAX).contains(&key.len()) {
+        return Ok(());
+    }
+    let detail = format!(
+        "the key of a job has {} bytes. Choose one of 1 to {KEY_BYTES_MAX} bytes",
+        key.len()
+    );
+    Err(Error::new(Code::InvalidKey, detail))
+}
+
+/// Returns the value of a job that has not been attempted.
+pub(crate) fn new_row(payload: &[u8], key: Option<&str>, scheduled_at_ms: Option<u64>) -> Bytes {
+    let key = key.map(|key| format!(r#""key":{},"#, serde_json::Value::from(key)));
+    let time = scheduled_at_ms.map(|time_ms| format!(r#""scheduled_at_ms":{time_ms},"#));
+    let head = format!(r#"{{{}{}"payload":"#, key.unwrap_or_default(), time.unwrap_or_default());
+    [head.as_bytes(), payload, b"}"].concat().into()
+}
+
+/// Returns whether no handler has seen the ID of this job. [`JobRow::encode`] begins with `attempts`,
+/// and [`new_row`] omits that.
+pub(crate) fn is_new_row(json: &[u8]) -> bool {
+    !json.starts_with(br#"{"attempts":"#)
 }
 
 fn take<T: DeserializeOwned>(members: &mut Members, name: &str) -> Result<Option<T>> {

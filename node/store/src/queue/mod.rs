@@ -1,11 +1,19 @@
 //! Queues of jobs. The crate `hearthdb` has their workers.
 
-mod failed;
 pub mod layout;
+mod operations;
 
+use std::borrow::Borrow;
 use std::fmt;
 use std::marker::PhantomData;
 use std::time::Duration;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::Result;
+use crate::value::encode;
 
 /// The backoff stops doubling here.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
@@ -81,6 +89,17 @@ impl<T> Queue<T> {
         assert!(!timeout.is_zero(), "a queue's timeout must be above zero");
         self.options.timeout = timeout;
         self
+    }
+
+    /// Returns the JSON of a payload, or the error that an enqueue would cause.
+    #[doc(hidden)]
+    pub fn encode<V>(self, payload: &V) -> Result<Bytes>
+    where
+        T: Borrow<V> + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        let json = encode::<T, V>(payload)?;
+        layout::check_payload(&json).map(|()| json)
     }
 
     #[doc(hidden)]

@@ -137,12 +137,19 @@ impl Store {
             let started = Instant::now();
             // A panic may be due to a stale snapshot, like any other result.
             let run = AssertUnwindSafe(IN_CLOSURE.scope((), body.clone()(&tx))).catch_unwind();
-            let result = tokio::select! {
+            let mut result = tokio::select! {
                 biased;
                 result = run => Some(result),
                 () = tx.snapshot.abandoned() => None,
                 () = run_time_exceeded(&tx.snapshot) => Some(Ok(Err(too_slow().into()))),
             };
+            if matches!(result, Some(Ok(Ok(_)))) && tx.writes.lock().has_job_requests() {
+                tokio::select! {
+                    biased;
+                    () = Box::pin(tx.write_jobs()) => {}
+                    () = tx.snapshot.abandoned() => result = None,
+                }
+            }
             progress.run_time = started.elapsed();
             progress.busy_key = tx.snapshot.newest_read();
             let is_last = deadline.is_some_and(|deadline| deadline < Instant::now());

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearthdb_api::cluster::ClusterClock;
 use hearthdb_api::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
 };
@@ -70,8 +71,8 @@ impl Snapshot {
         self.abandoned.notified().await;
     }
 
-    pub(super) fn cluster_clock_ms(&self) -> Option<u64> {
-        self.attempt.cluster_clock_ms()
+    pub(super) async fn cluster_clock(&self) -> Result<ClusterClock> {
+        self.attempt.cluster_clock().await
     }
 
     pub(super) fn once_record(&self, request: &OnceRequest) -> Result<Option<Bytes>> {
@@ -116,6 +117,20 @@ impl Snapshot {
         let read = KeyRead { entry: entry.clone(), is_returned: false };
         self.reads.lock().keys.entry(key.to_owned()).or_insert(read);
         Ok(entry)
+    }
+
+    /// Reads a key with [`Attempt::get_job_row`]. The closure must have returned, or it could get the
+    /// value without being authorized.
+    pub(super) async fn get_job_row(&self, key: &str) -> Result<Option<Bytes>> {
+        let known = self.reads.lock().keys.get(key).map(|read| read.entry.clone());
+        let entry = match known {
+            Some(entry) => entry,
+            None => self.read(key, self.attempt.get_job_row(key)).await?,
+        };
+        self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+        let read = KeyRead { entry: entry.clone(), is_returned: false };
+        self.reads.lock().keys.entry(key.to_owned()).or_insert(read);
+        Ok(entry.map(|entry| entry.value))
     }
 
     /// Reads a key for the closure.

@@ -10,6 +10,7 @@ use hearthdb_api::limits::{
 };
 
 use crate::backend::{self, Expiry, KeyRange, Operation};
+use crate::transaction::enqueue::JobRequest;
 use crate::transaction::loss::DroppedFields;
 use crate::{Code, Entry, Error, Result};
 
@@ -57,7 +58,12 @@ pub(super) struct WriteSet {
     pub(super) count: usize,
     /// Whether the closure has called a method that writes, even one that found nothing to change.
     pub(super) has_called_write: bool,
-    /// The keys whose only change is an enqueue.
+    /// The enqueues and cancellations that have no changes yet, in order.
+    job_requests: Vec<JobRequest>,
+    /// Their number of writes, and the size of their payloads.
+    job_request_writes: usize,
+    job_request_bytes: usize,
+    /// The keys whose latest change comes from such a request.
     pub(super) enqueued: BTreeSet<String>,
     /// The keys that the closure has listed, or read after writing them, with their values.
     read_values: HashMap<String, Option<Bytes>>,
@@ -142,6 +148,26 @@ impl WriteSet {
         self.check_limits()
     }
 
+    pub(super) fn push_job_request(&mut self, request: JobRequest) -> Result<()> {
+        self.check()?;
+        self.count += 1;
+        self.has_called_write = true;
+        self.job_request_writes += request.writes_max();
+        self.job_request_bytes += request.payload_bytes();
+        self.job_requests.push(request);
+        self.check_limits()
+    }
+
+    pub(super) fn has_job_requests(&self) -> bool {
+        !self.job_requests.is_empty()
+    }
+
+    pub(super) fn take_job_requests(&mut self) -> Vec<JobRequest> {
+        self.job_request_writes = 0;
+        self.job_request_bytes = 0;
+        std::mem::take(&mut self.job_requests)
+    }
+
     pub(super) fn set_expiry(&mut self, key: &str, new: Expiry) {
         if let Some(Change::Put(_, expiry)) = self.changes.get_mut(key) {
             *expiry = new;
@@ -159,9 +185,10 @@ impl WriteSet {
     }
 
     fn check_limits(&self) -> Result<()> {
-        let writes = self.changes.len() + self.deleted_ranges.len();
+        let writes = self.changes.len() + self.deleted_ranges.len() + self.job_request_writes;
         check_limit("writes", writes, TRANSACTION_WRITES_MAX)?;
-        check_limit("bytes to commit", self.value_bytes, TRANSACTION_BYTES_MAX)?;
+        let bytes = self.value_bytes + self.job_request_bytes;
+        check_limit("bytes to commit", bytes, TRANSACTION_BYTES_MAX)?;
         check_limit("keys in deleted ranges", self.deleted_keys, TRANSACTION_DELETED_KEYS_MAX)
     }
 

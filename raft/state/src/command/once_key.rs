@@ -8,7 +8,7 @@ pub(crate) const ID_BYTES: usize = 13;
 const _: () = assert!(ONCE_PREFIX.len() + ID_BYTES <= INLINE_BYTES_MAX, "a key would allocate");
 
 /// The start of an ID.
-pub(crate) type UserHash = [u8; 4];
+pub type UserHash = [u8; 4];
 
 /// Returns the key of a record. `id` is four bytes of a hash of the user, and nine of the request.
 pub fn once_key(id: [u8; ID_BYTES]) -> Key {
@@ -20,6 +20,7 @@ pub fn is_once_key(key: &[u8]) -> bool {
     user_of(key).is_some()
 }
 
-pub(crate) fn user_of(key: &[u8]) -> Option<UserHash> {
+/// Returns the user of a record's key.
+pub fn user_of(key: &[u8]) -> Option<UserHash> {
     key.strip_prefix(ONCE_PREFIX.as_bytes())?.first_chunk().copied()
 }

@@ -17,9 +17,21 @@ const USER_ENTRY_BYTES: u64 = 48;
 /// A user may hold this multiple of the free budget. Nobody is thus refused below two thirds of
 /// `idempotency.bytes_max`, which is above the threshold of its alert.
 const USER_SHARE_FACTOR: u64 = 8;
+/// The reserve beyond the budget is `idempotency.bytes_max` divided by this. A user may hold the same
+/// fraction of what is free of it, so ten users leave three tenths.
+const RESERVE_DIVISOR: u64 = 8;
 
 fn record_bytes(key: &[u8], record: &Record) -> u64 {
     memory::key_bytes(key.len(), Some(record.value_bytes()), 0, true)
+}
+
+/// The size of the records that a node has sent, and that are not applied yet.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct OnceInFlight {
+    /// Those of one user.
+    pub user_bytes: u64,
+    /// Those of all users.
+    pub total_bytes: u64,
 }
 
 /// The sizes of the records.
@@ -84,11 +96,23 @@ impl State {
     /// All records together have the share of one principal. A user may hold a multiple of the rest,
     /// so the heaviest users are refused first (Choudhury and Hahne, *Dynamic Queue Length
     /// Thresholds for Shared-Memory Packet Switches*).
-    pub fn has_capacity_for_once(&self, key: &[u8], bytes_max: u64) -> bool {
-        let free = (principal_share(bytes_max).saturating_sub(self.once.memory_bytes()))
-            .min(bytes_max.saturating_sub(self.idempotency_bytes()));
-        let used = user_of(key).and_then(|user| self.once.by_user.get(&user).copied());
-        used.unwrap_or(0) / USER_SHARE_FACTOR < free
+    /// A few users could still take all of it, so the lightest have a reserve.
+    pub fn has_capacity_for_once(
+        &self,
+        key: &[u8],
+        bytes_max: u64,
+        in_flight: OnceInFlight,
+    ) -> bool {
+        let stored = user_of(key).and_then(|user| self.once.by_user.get(&user).copied());
+        let used = stored.unwrap_or(0) + in_flight.user_bytes;
+        let free = |budget: u64| {
+            let free = budget.saturating_sub(self.once.memory_bytes());
+            let free = free.min(bytes_max.saturating_sub(self.idempotency_bytes()));
+            free.saturating_sub(in_flight.total_bytes)
+        };
+        let budget = principal_share(bytes_max);
+        used / USER_SHARE_FACTOR < free(budget)
+            || used * RESERVE_DIVISOR < free(budget + bytes_max / RESERVE_DIVISOR)
     }
 }
 
@@ -99,6 +123,31 @@ mod tests {
     use super::*;
     use crate::command::once_key::{ID_BYTES, once_key};
     use crate::state::history::Changes;
+
+    #[test]
+    fn ten_greedy_users_leave_a_share_to_the_eleventh() {
+        const BYTES_MAX: u64 = 8 << 20;
+        let mut state = State::default();
+        let changes = &mut Changes::default();
+        changes.begin_revision(1);
+        let mut fill = |user: u8, result_bytes: usize| {
+            let mut accepted = 0_u32;
+            loop {
+                let mut id = [user; ID_BYTES];
+                id[4..8].copy_from_slice(&accepted.to_be_bytes());
+                if !state.has_capacity_for_once(&once_key(id), BYTES_MAX, OnceInFlight::default()) {
+                    return accepted;
+                }
+                state.put(changes, once_key(id), &vec![0; result_bytes], "", NonZeroU64::new(1));
+                accepted += 1;
+            }
+        };
+        for user in 0..10 {
+            fill(user, 16 << 10);
+        }
+        assert!(fill(10, 16 + 38) >= 64);
+        assert!(state.idempotency_bytes() < BYTES_MAX * 7 / 8);
+    }
 
     /// The sizes are those in `docs/concepts/exactly-once.md`.
     #[test]

@@ -142,7 +142,9 @@ fn to_entry(
 ) -> Entry {
     let revision = current.as_ref().map_or(until, |current| current.revision);
     let deadline = target.as_ref().and_then(|target| target.expires_at);
-    let state = if key.starts_with(layout::PREFIX.as_bytes()) {
+    // An earlier cursor would repeat a slot of its schedule.
+    let prefixes = [layout::PREFIX, layout::SCHEDULE_PREFIX];
+    let state = if prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes())) {
         State::Queue
     } else if target.iter().chain(&current).any(|version| version.line.session.is_some()) {
         State::Session

@@ -144,11 +144,11 @@ async fn preserves_metadata_and_skips_sessions_queues_and_expired_keys() {
     ]});
     let to = admin.send_ok("POST v1/txn", puts).await["revision"].take();
     hearth(&cluster, "kv delete --prefix k/ --yes").expect_code(0);
-    write(&admin, "hearth/queues/q/job=1").await;
+    write(&admin, "hearth/queues/q/job=1 hearth/schedules/s=1").await;
 
     // The leading space makes an empty prefix.
     let counts = revert(&cluster, &format!(" --to {to}"), 0);
-    assert_eq!(counts, json!({"restored": 1201, "expired": 1, "session": 1, "queue": 1}));
+    assert_eq!(counts, json!({"restored": 1201, "expired": 1, "session": 1, "queue": 2}));
     let typed = hearth(&cluster, "kv get k/typed -o json").expect_json(0);
     assert_eq!([&typed["value_base64"], &typed["content_type"]], ["AP8=", "a/b"]);
     assert!(typed["expires_in_ms"].as_u64().unwrap() < 3_600_000);

@@ -143,7 +143,7 @@ async fn a_compute_only_node_does_not_wait() {
 }
 
 /// Starts a node on a data directory that `release` has written.
-pub(super) async fn start_after(release: &str, app: App) -> (TempDir, Node) {
+pub(crate) async fn start_after(release: &str, app: App) -> (TempDir, Node) {
     let directory = tempfile::tempdir().unwrap();
     let data = format!("{FIXTURES}/{release}/data.tar.gz");
     let unpacked = Command::new("tar").args(["-xzof", &data]).current_dir(&directory).status();
@@ -153,7 +153,7 @@ pub(super) async fn start_after(release: &str, app: App) -> (TempDir, Node) {
     (directory, node)
 }
 
-pub(super) async fn commit_upgrade(node: &Node) {
+pub(crate) async fn commit_upgrade(node: &Node) {
     let admin = Client::new(node.http_address()).patient().with_token(Some(&token("3")));
     let upgrade =
         async || admin.status("POST /v1/cluster/upgrade?accept=no-downgrade").await == 200;

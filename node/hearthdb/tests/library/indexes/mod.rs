@@ -3,7 +3,7 @@
 mod access;
 mod casts;
 mod concurrency;
-mod deployment;
+pub mod deployment;
 mod missing_rows;
 mod model;
 mod usage;

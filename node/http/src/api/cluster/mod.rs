@@ -2,6 +2,7 @@
 //! membership changes, one resource per file.
 
 mod change;
+pub(crate) mod clock;
 pub mod leader;
 pub(crate) mod members;
 pub(crate) mod upgrade;
@@ -97,6 +98,8 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
             data_bytes_max: quota.data_bytes_max,
             memory_bytes: quota.memory_bytes,
             memory_bytes_max: quota.memory_bytes_max,
+            idempotency_bytes: store.unchecked_view().idempotency_bytes(),
+            idempotency_bytes_max: store.idempotency_bytes_max(),
         }),
         backup: Some(backup),
         history: Some(history::status(store, &store.unchecked_view())),

@@ -40,6 +40,7 @@ use tokio::time::timeout;
 
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
+use crate::transactions::once::RecordsInFlight;
 use crate::transactions::scheduler::arbiter::{Arbiter, Speed};
 use crate::transactions::scheduler::busy_keys::BusyKeys;
 use crate::transactions::scheduler::queue::{Queue, Waiter};
@@ -71,6 +72,7 @@ pub struct Scheduler {
     slow_queue: Mutex<Queue>,
     busy_keys: BusyKeys,
     arbiter: Arbiter,
+    pub(super) once_records: RecordsInFlight,
     retries: IntCounter,
     /// The newest revision in the responses to this node's writes.
     written_revision: AtomicU64,
@@ -90,6 +92,7 @@ impl Scheduler {
             slow_queue: Mutex::default(),
             busy_keys: BusyKeys::default(),
             arbiter: Arbiter::default(),
+            once_records: RecordsInFlight::default(),
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
             written_revision: AtomicU64::new(0),
         }))

@@ -380,7 +380,9 @@ impl PeerRegistry {
         let known = processes.iter().filter_map(|(id, it)| Some((*id, (*it.borrow())?)));
         let mut all = BTreeMap::from_iter(known.map(|(id, it)| (id, Some(it.incarnation))));
         drop(processes);
-        all.extend(self.disconnected.lock().iter().map(|id| (*id, None)));
+        for id in self.disconnected.lock().iter() {
+            all.entry(*id).and_modify(|incarnation| *incarnation = None);
+        }
         all
     }
 

@@ -15,7 +15,6 @@ use crate::command::principal::{Principal, Submitter};
 use crate::command::reply::{Rejection, Reply};
 use crate::state::contents::{LOGIN_PREFIX, State};
 use crate::state::history::{Changes, Removal};
-use crate::state::jobs::without_enqueues;
 use crate::state::policy::Action;
 use crate::state::record::Record;
 use crate::state::row::Row;
@@ -124,7 +123,7 @@ impl State {
         match &context.submitter {
             Submitter::Principal(principal) => check(principal, op),
             Submitter::Enqueuer(principal) => {
-                check(principal, &without_enqueues(op))?;
+                check(principal, &self.without_enqueues(op))?;
                 let may_write = self.policy.allowed(principal, Action::Write, None);
                 may_write.then_some(()).ok_or(Rejection::Forbidden)
             }

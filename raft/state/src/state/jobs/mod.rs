@@ -20,6 +20,10 @@ use crate::state::locks::{LockEntry, lock_entry_key};
 
 /// The prefix of the rows and the locks of queues. The last segment of a row's key is its job's ID.
 pub const QUEUE_PREFIX: &str = "hearth/queues/";
+/// The prefix of the cursors of schedules.
+pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
+/// While this key exists, all queues are paused.
+pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
 /// The prefix of the record that the holder of a job's lock keeps about its crashes. The name of the
 /// lock follows.
 pub const JOB_RECORD_PREFIX: &str = "hearth/jobs/";
@@ -62,6 +66,21 @@ impl State {
     /// Returns the entry of the job that holds `lock`. Its value is the name of the node.
     pub fn job_holding(&self, lock: &str) -> Option<LockEntry<'_>> {
         self.lock_entries(lock).next().filter(|entry| self.is_job_entry(entry))
+    }
+
+    /// Returns the due times of the jobs that a worker would run, in no order. That of a claimed job is 0.
+    /// `hearthdb_store::queue::layout` defines these keys.
+    pub fn runnable_job_times_ms(&self) -> impl Iterator<Item = u64> {
+        self.scan_prefix(QUEUE_PREFIX).filter_map(|(key, _)| {
+            let mut segments = str::from_utf8(key).ok()?.strip_prefix(QUEUE_PREFIX)?.split('/');
+            let pause_key = format!("{QUEUE_PREFIX}{}/paused", segments.next()?);
+            match segments.next()? {
+                _ if self.get(pause_key).is_some() => None,
+                "running" => Some(0),
+                "waiting" | "scheduled" | "retrying" => segments.next()?.parse().ok(),
+                _ => None,
+            }
+        })
     }
 
     fn is_job_entry(&self, entry: &LockEntry<'_>) -> bool {
@@ -185,6 +204,24 @@ impl State {
         kind
     }
 
+    /// Returns the part of a [`Submitter::Enqueuer`]'s operation that needs the principal's own rights.
+    pub(super) fn without_enqueues(&self, op: &Op) -> Op {
+        let mut op = op.clone();
+        if let Op::Txn(txn) = &mut op {
+            // A job with a key replaces an earlier one, which the transaction reads and deletes.
+            let has_keys = self.feature_level() >= LEVEL_11;
+            txn.then.retain(|op| match op {
+                TxnOp::Put { key, .. } => job_id(key).is_none(),
+                TxnOp::Delete { key } if has_keys => job_id(key).is_none(),
+                _ => true,
+            });
+            txn.conditions.retain(|condition| {
+                !(has_keys && condition.range().is_single() && job_id(&condition.key).is_some())
+            });
+        }
+        op
+    }
+
     /// Returns the keys whose current revision is a condition of `txn`.
     fn keys_required_unchanged<'a>(&self, txn: &'a Txn) -> BTreeSet<&'a Key> {
         let conditions = txn.conditions.iter().filter(|it| match &it.predicate {
@@ -204,15 +241,6 @@ impl State {
 fn job_id(key: &[u8]) -> Option<&[u8]> {
     let name = key.strip_prefix(QUEUE_PREFIX.as_bytes())?;
     name.rsplit(|byte| *byte == b'/').next().filter(|_| key.len() <= ROW_KEY_BYTES_MAX)
-}
-
-/// Returns the part of a [`Submitter::Enqueuer`]'s operation that needs the principal's own rights.
-pub(super) fn without_enqueues(op: &Op) -> Op {
-    let mut op = op.clone();
-    if let Op::Txn(txn) = &mut op {
-        txn.then.retain(|op| !matches!(op, TxnOp::Put { key, .. } if job_id(key).is_some()));
-    }
-    op
 }
 
 #[cfg(test)]

@@ -196,5 +196,12 @@ fn enqueuer_gains_only_the_right_to_put_job_rows() {
         let reply = submit(&mut state_at(LEVEL_10), submitter, &op);
         assert_eq!(reply != Reply::Rejected(Rejection::Forbidden), is_allowed, "{op:?}");
     }
+    // It may replace the job of a key.
+    for (op, is_allowed) in
+        [(txn_delete(ROW), true), (txn_delete("other"), false), (txn_get(ROW), false)]
+    {
+        let reply = submit(&mut state_at(LEVEL_11), enqueuer(), &txn_of([op]));
+        assert_eq!(reply != Reply::Rejected(Rejection::Forbidden), is_allowed);
+    }
     assert_eq!(command(enqueuer(), &txn_of([])).check().unwrap().0, LEVEL_10);
 }

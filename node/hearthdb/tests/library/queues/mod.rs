@@ -1,14 +1,21 @@
 //! Queues and their workers.
 
+mod deployments;
+mod faults;
+mod keys;
+mod schedules;
+
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
-use hearth::{App, BoxError, Code, Error, Id, Job, Queue, Result, Store, Table};
+use hearth::{App, BoxError, Code, Error, Id, Job, Key, Queue, Result, Store, Table};
+use hearthdb_store::queue::layout::{ALL_PAUSED_KEY, JobLocation, JobState, SCHEDULE_PREFIX};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backends::{assert_fails, remote, write};
+use crate::indexes::deployment::{commit_upgrade, start_after};
 use crate::{api, config, empty_app, start, wait_until, within_timeout};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -71,7 +78,7 @@ async fn commits(store: &Store) -> Vec<i64> {
 /// Waits for `count` failed jobs, and returns their errors.
 async fn errors(store: &Store, count: u64) -> Vec<String> {
     wait_for_rows(store, "failed/", count).await;
-    let errors = store.failed_jobs("q").map_ok(|(_, row)| match row {
+    let errors = store.jobs("q", JobState::Failed).map_ok(|(_, row)| match row {
         Ok(row) => row.error.unwrap(),
         Err(error) => error.to_string(),
     });
@@ -109,7 +116,7 @@ async fn a_job_runs_if_its_transaction_commits_and_not_before_its_delay() {
         enqueued.await.unwrap();
         attempts.expect(1, 1).await;
         attempts.expect(2, 1).await;
-        // The client's clock differs slightly from the cluster's.
+        // The cluster clock is corrected now and then.
         assert!(enqueued_at.elapsed() > DELAY * 9 / 10);
     }
     wait_for_rows(&cluster.store(0), "", 2).await;
@@ -129,8 +136,8 @@ async fn a_job_fails_after_its_attempts_until_an_operator_retries_it() {
     second.result.send(Err("second")).unwrap();
     assert_eq!(errors(&store, 1).await, ["second"]);
 
-    assert!(store.retry_failed_job("q", id).await.unwrap());
-    assert!(!store.retry_failed_job("q", id).await.unwrap());
+    assert!(store.retry_job("q", JobLocation::failed(id)).await.unwrap());
+    assert!(!store.retry_job("q", JobLocation::failed(id)).await.unwrap());
     let third = attempts.expect(0, 1).await;
     assert_eq!(third.job.id(), id);
     commit(third.job, 0).await.unwrap();
@@ -141,7 +148,11 @@ async fn a_job_fails_after_its_attempts_until_an_operator_retries_it() {
     let metrics = api(&cluster, 0).metrics().await.unwrap();
     let series = metrics.lines().filter(|line| line.starts_with("hearth_queue_attempts_total"));
     let counts = Vec::from_iter(series.map(|line| line.rsplit_once(' ').unwrap().1));
-    assert_eq!(counts, ["1", "1", "0", "1"], "completed, failed, interrupted and retried");
+    assert_eq!(
+        counts,
+        ["1", "1", "0", "1", "0"],
+        "completed, failed, interrupted, retried, superseded"
+    );
 }
 
 #[tokio::test]
@@ -179,7 +190,7 @@ async fn bad_jobs_fail_unchanged_and_do_not_block_the_queue() {
         assert!(error.contains(expected) && error.len() <= 512, "{error}");
         let row = api.get(&format!("v1/kv/{ROWS}failed/{id}")).await.unwrap().text();
         assert!(row.ends_with(&value[1..]), "{row:.200}");
-        assert!(store.delete_failed_job("q", *id).await.unwrap());
+        assert!(store.delete_job("q", JobLocation::failed(*id)).await.unwrap());
     }
     wait_for_rows(&store, "", 2).await;
 }
@@ -278,7 +289,7 @@ async fn a_repeated_attempt_backs_off_after_a_crash_but_not_after_a_shutdown() {
     let _crashing = attempts.expect(0, 3).await;
     cluster.kill(0);
     cluster.restart(0).await.unwrap();
-    wait_for_rows(&cluster.store(0), "waiting/", 1).await;
+    wait_for_rows(&cluster.store(0), "retrying/", 1).await;
     assert!(attempts.0.is_empty());
 }
 
@@ -288,6 +299,89 @@ async fn a_retry_does_not_depend_on_the_clock_of_the_operator() {
     let put = format!("PUT /v1/kv/{ROWS}failed/{id}");
     api(&cluster, 0).request_ok(&put, r#"{"failed_at_ms":7,"payload":0}"#).await.unwrap();
     let store = remote(&cluster, 0);
-    assert!(store.retry_failed_job("q", id).await.unwrap());
+    assert!(store.retry_job("q", JobLocation::failed(id)).await.unwrap());
     assert_eq!(store.list(ROWS).names().await.unwrap(), [format!("waiting/{:020}/{id}", 7)]);
+}
+
+#[tokio::test]
+async fn a_job_for_a_time_starts_by_the_wall_clock() {
+    let (app, mut attempts) = controlled(JOBS, 1);
+    let cluster = start(2, app, &[]).await;
+    for store in [cluster.store(0), remote(&cluster, 1)] {
+        let soon = SystemTime::now() + Duration::from_millis(300);
+        let enqueued = write(&store, |tx| {
+            tx.enqueue(JOBS, &3).at(soon + HOUR);
+            tx.enqueue(JOBS, &2).at(soon);
+            tx.enqueue(JOBS, &1).at(UNIX_EPOCH - HOUR);
+        });
+        enqueued.await.unwrap();
+        attempts.expect(1, 1).await;
+        let scheduled_at = attempts.expect(2, 1).await.job.scheduled_at().unwrap();
+        assert!(soon <= scheduled_at && scheduled_at <= SystemTime::now());
+    }
+    wait_for_rows(&cluster.store(0), "scheduled/", 2).await;
+}
+
+#[tokio::test]
+async fn a_paused_queue_starts_no_job() {
+    assert_eq!(ALL_PAUSED_KEY, hearthdb_raft::QUEUES_PAUSED_KEY);
+    assert_eq!(SCHEDULE_PREFIX, hearthdb_raft::SCHEDULE_PREFIX);
+    let (app, mut attempts) = controlled(JOBS, 2);
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    for pause in [ROWS.key("paused"), Key::new(ALL_PAUSED_KEY)] {
+        enqueue(&store, 0..1).await;
+        let running = attempts.expect(0, 1).await;
+        store.put(&pause, &()).await.unwrap();
+        enqueue(&store, 1..2).await;
+        drop(running);
+        wait_for_rows(&store, "running/", 0).await;
+        let status = api(&cluster, 0).get_json("v1/cluster").await.unwrap();
+        assert!(status["queues"][0]["paused"] == true && status["queues"][0]["waiting"] == 1);
+        assert!(attempts.0.is_empty());
+        store.delete(&pause).await.unwrap();
+        attempts.expect(1, 1).await;
+    }
+}
+
+#[tokio::test]
+async fn an_operator_can_retry_and_delete_jobs_in_any_state() {
+    let (app, mut attempts) = controlled(JOBS.backoff(HOUR), 1);
+    let cluster = start(1, app, &[]).await;
+    let store = remote(&cluster, 0);
+    let first = async |state| {
+        wait_for_rows(&store, &format!("{}/", JobState::name(state)), 1).await;
+        store.jobs("q", state).try_next().await.unwrap().unwrap().0
+    };
+    write(&store, |tx| tx.enqueue(JOBS, &0).key("k").at(SystemTime::now() + HOUR)).await.unwrap();
+    assert!(store.retry_job("q", first(JobState::Scheduled).await).await.unwrap());
+    attempts.expect(0, 1).await.result.send(Err("first")).unwrap();
+    let retrying = first(JobState::Retrying).await;
+    api(&cluster, 0).wait_metric("hearth_queue_retrying_jobs", |jobs| jobs == 1).await;
+    assert!(store.retry_job("q", retrying).await.unwrap());
+    let second = attempts.expect(0, 2).await;
+    assert!(store.delete_job("q", first(JobState::Running).await).await.unwrap());
+    assert_fails(commit(second.job, 0).await, Code::LockLost, "was deleted");
+
+    write(&store, |tx| tx.enqueue(JOBS, &1).key("k").delay(HOUR)).await.unwrap();
+    assert!(store.delete_job("q", first(JobState::Waiting).await).await.unwrap());
+    wait_for_rows(&store, "", 0).await;
+}
+
+#[tokio::test]
+async fn until_an_upgrade_is_committed_jobs_stay_where_the_previous_release_finds_them() {
+    let (app, mut attempts) = controlled(JOBS.backoff(HOUR), 1);
+    let (_directory, node) = start_after("0.5.0", app()).await;
+    node.ready().await.unwrap();
+    let store = node.store();
+    let keyed = || write(&store, |tx| _ = tx.enqueue(JOBS, &1).key("k"));
+    assert_fails(keyed().await, Code::LevelTooLow, "upgrade --commit");
+    enqueue(&store, 0..1).await;
+    attempts.expect(0, 1).await.result.send(Err("first")).unwrap();
+    wait_for_rows(&store, "waiting/", 1).await;
+
+    commit_upgrade(&node).await;
+    keyed().await.unwrap();
+    attempts.expect(1, 1).await;
+    node.shutdown().await.unwrap();
 }
