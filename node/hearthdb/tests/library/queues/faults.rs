@@ -24,7 +24,11 @@ const DOCUMENTS: u64 = 40;
 
 async fn tick(job: Job, (): ()) -> Result<()> {
     let slot = job.scheduled_at().unwrap().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    job.transact(async |tx| Ok(tx.add(SLOTS.key(slot), 1))).await
+    let counted = job.transact(async |tx| {
+        tx.add(SLOTS.key(slot), 1);
+        Ok(())
+    });
+    counted.await
 }
 
 /// Trusts its payload, so that an overlap or an outdated retry shows.

@@ -45,13 +45,21 @@ impl Attempts {
 }
 
 fn controlled(queue: Queue<u64>, concurrency: usize) -> (impl Fn() -> App + Send + Sync, Attempts) {
+    controlled_as("test", queue, concurrency)
+}
+
+fn controlled_as(
+    name: &'static str,
+    queue: Queue<u64>,
+    concurrency: usize,
+) -> (impl Fn() -> App + Send + Sync, Attempts) {
     let (sender, attempts) = mpsc::unbounded_channel();
     let handler = move |job, payload| {
         let (result, received) = oneshot::channel();
         drop(sender.send(Attempt { job, payload, result }));
         async { received.await.unwrap_or(Ok(())) }
     };
-    (move || empty_app().worker(queue, concurrency, handler.clone()), Attempts(attempts))
+    (move || App::new(name, "0").worker(queue, concurrency, handler.clone()), Attempts(attempts))
 }
 
 async fn commit(job: Job, payload: u64) -> Result<()> {
@@ -370,7 +378,7 @@ async fn an_operator_can_retry_and_delete_jobs_in_any_state() {
 
 #[tokio::test]
 async fn until_an_upgrade_is_committed_jobs_stay_where_the_previous_release_finds_them() {
-    let (app, mut attempts) = controlled(JOBS.backoff(HOUR), 1);
+    let (app, mut attempts) = controlled_as("hearthd", JOBS.backoff(HOUR), 1);
     let (_directory, node) = start_after("0.5.0", app()).await;
     node.ready().await.unwrap();
     let store = node.store();

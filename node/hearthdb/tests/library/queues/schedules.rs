@@ -67,7 +67,8 @@ async fn a_node_with_an_invalid_schedule_does_not_start() {
     fn valid(app: App, name: &'static str) -> App {
         app.schedule(name, Schedule::every(HOUR), JOBS, &0)
     }
-    let cases: [(fn() -> App, &str); 3] = [
+    type NewApp = fn() -> App;
+    let cases: [(NewApp, &str); 3] = [
         (|| valid(empty_app(), "a b"), "name of the schedule"),
         (|| valid(valid(empty_app(), "s"), "s"), "two schedules"),
         (|| empty_app().schedule("s", Schedule::cron("0 0 * *", "UTC"), JOBS, &0), "is invalid"),
