@@ -171,6 +171,7 @@ def check_administration(api):
     api.token_revoke("ci")
     ensure(api.backup().payload.read().startswith(b"hearth"), "the backup has no header")
     ensure_equal("the logs", "n0", json.loads(api.logs(node="n0").splitlines()[0])["node"])
+    api.cluster_clock()
     for name in "cluster_status", "diagnose", "livez", "readyz", "metrics", "docs", "console":
         getattr(api, name)()
     api.console_file("main.js")

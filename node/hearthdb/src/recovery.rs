@@ -486,9 +486,10 @@ fn format_counts(counts: &RestoreCounts) -> String {
     )
 }
 
-fn format_next_steps(NewCluster { name, .. }: &NewCluster, data_dir: &Path) -> String {
+fn format_next_steps(NewCluster { name, counts, .. }: &NewCluster, data_dir: &Path) -> String {
+    let condition = if counts.are_queues_paused { ", unless this is a copy beside it" } else { "" };
     format!(
-        "Next steps:\n  1. Stop all nodes of the old cluster.\n  2. Start {name} with its usual \
+        "Next steps:\n  1. Stop all nodes of the old cluster{condition}.\n  2. Start {name} with its usual \
          configuration and data_dir {}.\n  3. On each other node, delete the contents of \
          data_dir, and start the node with --join set to\n     the peer address of {name}. Do not \
          bootstrap.\n",

@@ -89,7 +89,7 @@ pub struct RestoreCounts {
     pub dropped_tokens: u64,
     /// Number of users, all of which are kept, or 0 if they are disabled.
     pub enabled_users: u64,
-    /// Number of jobs that have not failed, without those of queues that are paused individually.
+    /// Number of jobs that have not failed.
     pub jobs: u64,
     /// Number of those that are due.
     pub due_jobs: u64,

@@ -305,7 +305,7 @@ async fn restore_counts_the_jobs_and_can_pause_them() {
             .await
             .unwrap()
             .counts;
-        assert_eq!((counts.jobs, counts.due_jobs, counts.are_queues_paused), (3, 2, is_paused));
+        assert_eq!((counts.jobs, counts.due_jobs, counts.are_queues_paused), (4, 3, is_paused));
         let store = open(&restored).await.unwrap();
         let view = store.linearizable_view().await.unwrap();
         assert_eq!(view.get(hearthdb_raft::QUEUES_PAUSED_KEY).is_some(), is_paused);

@@ -1,7 +1,7 @@
 //! `hearth queue pause` and `hearth queue resume`
 
 use hearth_client::client::Client;
-use hearthdb_store::queue::layout::{ALL_PAUSED_KEY, EXTENDED_LEVEL, QueueKeys};
+use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QUEUES_PAUSED_KEY, QueueKeys};
 use hearthdb_store::{Key, Table};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -55,7 +55,7 @@ impl Queues {
         if let Some(queue) = &self.queue {
             super::ensure_exists(&cluster, queue)?;
             store.delete(self.key()).await?;
-            if has_key(client, ALL_PAUSED_KEY).await? {
+            if has_key(client, QUEUES_PAUSED_KEY).await? {
                 return Err(Failure::Failed(format!(
                     "queue {queue} stays paused, because all queues are. Pause the others by name, \
                      and run `hearth queue resume --all`"
@@ -77,7 +77,7 @@ impl Queues {
 
     fn key(&self) -> Key<()> {
         let own = self.queue.as_deref().map(|queue| QueueKeys(queue).paused());
-        Table::<()>::new("").key(own.as_deref().unwrap_or(ALL_PAUSED_KEY))
+        Table::<()>::new("").key(own.as_deref().unwrap_or(QUEUES_PAUSED_KEY))
     }
 
     fn subject(&self) -> &str {

@@ -89,6 +89,7 @@ impl Selection {
             let count = store.list(self.table()).count().await?;
             if count == 0 {
                 super::ensure_exists(&client.cluster().await?, queue)?;
+                output.note(&format!("queue {queue} has no {state} jobs. --state selects others"));
             } else {
                 if !self.yes {
                     let jobs = format_count(count, &format!("{state} job"));

@@ -33,7 +33,7 @@ pub const PREFIX: &str = "hearth/queues/";
 /// The prefix of the cursors of schedules.
 pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
 /// While this key exists, all queues are paused.
-pub const ALL_PAUSED_KEY: &str = "hearth/queues/paused";
+pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
 /// The feature level of keys, times, pauses and the state [`JobState::Retrying`].
 pub const EXTENDED_LEVEL: u16 = 11;
 /// Maximum size of a job's key. Percent-encoding can triple it.
@@ -189,7 +189,7 @@ impl<'a> QueueKeys<'a> {
 
     /// Returns the keys of which each pauses this queue.
     pub fn pauses(self) -> [String; 2] {
-        [self.paused(), ALL_PAUSED_KEY.to_owned()]
+        [self.paused(), QUEUES_PAUSED_KEY.to_owned()]
     }
 }
 

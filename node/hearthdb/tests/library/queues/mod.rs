@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{App, BoxError, Code, Error, Id, Job, Key, Queue, Result, Store, Table};
-use hearthdb_store::queue::layout::{ALL_PAUSED_KEY, JobLocation, JobState, SCHEDULE_PREFIX};
+use hearthdb_store::queue::layout::{JobLocation, JobState, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backends::{assert_fails, remote, write};
@@ -332,12 +332,12 @@ async fn a_job_for_a_time_starts_by_the_wall_clock() {
 
 #[tokio::test]
 async fn a_paused_queue_starts_no_job() {
-    assert_eq!(ALL_PAUSED_KEY, hearthdb_raft::QUEUES_PAUSED_KEY);
+    assert_eq!(QUEUES_PAUSED_KEY, hearthdb_raft::QUEUES_PAUSED_KEY);
     assert_eq!(SCHEDULE_PREFIX, hearthdb_raft::SCHEDULE_PREFIX);
     let (app, mut attempts) = controlled(JOBS, 2);
     let cluster = start(1, app, &[]).await;
     let store = cluster.store(0);
-    for pause in [ROWS.key("paused"), Key::new(ALL_PAUSED_KEY)] {
+    for pause in [ROWS.key("paused"), Key::new(QUEUES_PAUSED_KEY)] {
         enqueue(&store, 0..1).await;
         let running = attempts.expect(0, 1).await;
         store.put(&pause, &()).await.unwrap();

@@ -68,14 +68,12 @@ impl State {
         self.lock_entries(lock).next().filter(|entry| self.is_job_entry(entry))
     }
 
-    /// Returns the due times of the jobs that a worker would run, in no order. That of a claimed job is 0.
+    /// Returns the due times of the jobs that have not failed, in no order. That of a claimed job is 0.
     /// `hearthdb_store::queue::layout` defines these keys.
     pub fn runnable_job_times_ms(&self) -> impl Iterator<Item = u64> {
         self.scan_prefix(QUEUE_PREFIX).filter_map(|(key, _)| {
             let mut segments = str::from_utf8(key).ok()?.strip_prefix(QUEUE_PREFIX)?.split('/');
-            let pause_key = format!("{QUEUE_PREFIX}{}/paused", segments.next()?);
-            match segments.next()? {
-                _ if self.get(pause_key).is_some() => None,
+            match segments.nth(1)? {
                 "running" => Some(0),
                 "waiting" | "scheduled" | "retrying" => segments.next()?.parse().ok(),
                 _ => None,
