@@ -42,7 +42,7 @@ async fn a_stopping_node_finishes_its_jobs_while_another_starts_new_ones() {
 #[ignore = "slow: restarts six nodes"]
 async fn a_queue_moves_to_a_node_that_was_restarted() {
     let (app, mut attempts) = controlled(JOBS.attempts(1), 1);
-    let mut cluster = start(3, app, &["--shutdown-timeout=3s"]).await;
+    let mut cluster = start(3, app, &["--shutdown-timeout=8s"]).await;
     enqueue(&cluster.store(0), 0..1).await;
     let mut _running = attempts.expect(0, 1).await;
     for _deployment in 0..2 {
@@ -70,7 +70,7 @@ async fn a_queue_moves_to_a_node_that_was_restarted() {
 #[ignore = "slow: waits for a session to expire"]
 async fn stopping_the_whole_cluster_uses_no_attempt() {
     let (app, mut attempts) = controlled(JOBS.attempts(1), 1);
-    let config = config(["--request-timeout=50s", "--shutdown-timeout=3s"]);
+    let config = config(["--request-timeout=50s", "--shutdown-timeout=8s"]);
     let mut cluster = Cluster::start_with(3, app, config).await.unwrap();
     enqueue(&cluster.store(0), 0..1).await;
     let _cancelled = attempts.expect(0, 1).await;
@@ -90,7 +90,7 @@ async fn stopping_the_whole_cluster_uses_no_attempt() {
 #[tokio::test]
 async fn a_paused_queue_has_no_running_job_after_a_deployment() {
     let (app, mut attempts) = controlled(JOBS, 1);
-    let mut cluster = start(1, app, &["--shutdown-timeout=2s"]).await;
+    let mut cluster = start(1, app, &["--shutdown-timeout=8s"]).await;
     enqueue(&cluster.store(0), 0..1).await;
     let _cancelled = attempts.expect(0, 1).await;
     cluster.store(0).put(ROWS.key("paused"), &()).await.unwrap();
