@@ -5,6 +5,7 @@ from pathlib import Path
 
 LABEL_WIDTH = 190
 COLUMN_WIDTH = 165
+RIGHT_MARGIN = 30
 ROW_HEIGHT = 24
 HEADER_HEIGHT = 76
 # The distance of the ratio 1 from the left of its column, and the length of a factor of two.
@@ -15,7 +16,7 @@ FASTER, SLOWER, TEXT = "#0969da", "#cf4500", "#1f2328"
 
 def write_chart(path, rows, columns, ratios):
     """`ratios` has a number for each pair of a row and a column."""
-    width = LABEL_WIDTH + COLUMN_WIDTH * len(columns)
+    width = LABEL_WIDTH + COLUMN_WIDTH * len(columns) + RIGHT_MARGIN
     height = HEADER_HEIGHT + ROW_HEIGHT * len(rows) + 10
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {width} {height}" width="{width}" '
