@@ -121,7 +121,7 @@ impl KeyedRequest {
     }
 }
 
-/// Hashes a request without the boundary of a multipart body, which clients choose anew each time.
+/// Hashes a request without the boundary of a multipart body, which clients generate for each request.
 fn hash_contents(method: &str, target: &str, headers: &HeaderMap, body: &[u8]) -> [u8; 32] {
     let head = [method.as_bytes(), target.as_bytes()];
     let Some(delimiter) = multipart_delimiter(headers) else {
