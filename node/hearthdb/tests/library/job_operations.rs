@@ -175,6 +175,7 @@ async fn handler_enqueues_for_a_writer_that_cannot_access_the_jobs() {
         handler.get(row.clone()).await.map(drop),
         handler.delete(row).await.map(drop),
         write(&reader, enqueue).await,
+        write(&reader, |tx| tx.cancel_job(WORK, "absent")).await,
         write(&reader, |tx| drop(tx.enqueue(WORK, &true).key("k"))).await,
         write(&remote_as(&cluster, 0, writer.token()), enqueue).await,
     ] {

@@ -123,8 +123,21 @@ impl LocalAttempt {
         self.get_unchecked(key).await
     }
 
+    /// Reads a row of a queue for a principal that may enqueue. A request that changes nothing has no
+    /// commit to refuse it, so its success would reveal the row to any other.
+    pub(super) async fn get_job_row(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
+        if !self.caller.authorization.is_application() {
+            let policy = self.caller.store().await?.policy();
+            if !policy.allowed(&*self.caller.check()?, Action::Write, None) {
+                let detail = "this principal may not change jobs. Use one that may write a key";
+                return Err(Problem::new(Code::Forbidden, detail));
+            }
+        }
+        self.get_unchecked(key).await
+    }
+
     /// Reads a key, whether or not the principal may.
-    pub(super) async fn get_unchecked(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
+    async fn get_unchecked(&self, key: &str) -> Result<Option<UnnamedEntry>, Problem> {
         if let Some(slot) = &self.slot {
             let range = KeyRange::single(key);
             if slot.pending.is_unknown(&range) {

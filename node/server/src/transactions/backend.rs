@@ -60,7 +60,7 @@ impl Attempt for LocalAttempt {
     }
 
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
-        Box::pin(async move { Ok(self.get_unchecked(key).await?) })
+        Box::pin(async move { Ok(self.get_job_row(key).await?) })
     }
 
     fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {
