@@ -131,7 +131,8 @@ async fn deadlocked_node_leaves_the_load_balancer_and_keeps_voting() {
 async fn aborting_job_costs_one_node_at_a_time_until_it_is_set_aside() {
     let mut deployment = Deployment::start().await;
     deployment.roll_out("job").await;
-    put_eventually(&deployment.cluster.client(0), "poison", "1").await;
+    // The node that takes this write may abort before it responds, so the client needs the others.
+    hearth(&deployment.cluster, "--timeout 50s kv put poison 1").expect_code(0);
     for crash in 1..=4 {
         let cluster = &mut deployment.cluster;
         let mut dead = None;
