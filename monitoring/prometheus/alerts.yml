@@ -291,6 +291,25 @@ groups:
           summary: The cluster has no recent backup.
           runbook: docs/runbooks/alerts.md#hearthbackupold
 
+      - alert: HearthHistoryShort
+        expr: max by (job) (hearth_history_shortfall_seconds) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            The history is {{ $value | humanizeDuration }} shorter than history.retention, so older
+            mistakes cannot be undone.
+          runbook: docs/runbooks/alerts.md#hearthhistoryshort
+
+      # A node that does not know the cluster clock yet reports NaN, which `max` and `min` ignore.
+      - alert: HearthClocksDisagree
+        expr: max by (job) (hearth_clock_offset_seconds) - min by (job) (hearth_clock_offset_seconds) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clocks of the nodes differ by {{ $value | humanizeDuration }}.
+          runbook: docs/runbooks/alerts.md#hearthclocksdisagree
+
   - name: hearth-application
     rules:
       - alert: HearthJobsFailed

@@ -426,6 +426,40 @@ tests:
               summary: The cluster has no recent backup.
               runbook: docs/runbooks/alerts.md#hearthbackupold
 
+  - name: a short history raises an alert until it has its retention again
+    interval: 1m
+    input_series:
+      - {series: 'hearth_history_shortfall_seconds{node="n1"}', values: 0x9 7200x19 0x10}
+      - {series: 'hearth_history_shortfall_seconds{node="n2"}', values: 0x9 7199x19 0x10}
+    alert_rule_test:
+      - {alertname: HearthHistoryShort, eval_time: 12m}
+      - alertname: HearthHistoryShort
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: >-
+                The history is 2h 0m 0s shorter than history.retention, so older mistakes cannot be
+                undone.
+              runbook: docs/runbooks/alerts.md#hearthhistoryshort
+      - {alertname: HearthHistoryShort, eval_time: 35m}
+
+  - name: clocks raise an alert if they differ from each other, not from the cluster clock
+    interval: 1m
+    input_series:
+      - {series: 'hearth_clock_offset_seconds{node="n1"}', values: 3600x30}
+      - {series: 'hearth_clock_offset_seconds{node="n2"}', values: 3600.5x14 3900x15}
+      - {series: 'hearth_clock_offset_seconds{node="n3"}', values: NaNx30}
+    alert_rule_test:
+      - {alertname: HearthClocksDisagree, eval_time: 12m}
+      - alertname: HearthClocksDisagree
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: The clocks of the nodes differ by 5m 0s.
+              runbook: docs/runbooks/alerts.md#hearthclocksdisagree
+
   # The test clock starts at Unix time 0.
   - name: only expiring certificates raise alerts
     interval: 1m

@@ -92,6 +92,9 @@ pub use hearthdb_state::command::reply::{
 };
 pub use hearthdb_state::mvcc::key_history::{KeyChange, KeyOutcome};
 pub use hearthdb_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
+pub use hearthdb_state::mvcc::transactions::{
+    ChangeOutline, ChangeScan, Effect, REVERT_KEY, Transaction,
+};
 pub use hearthdb_state::state::ages::AgeList;
 pub use hearthdb_state::state::auth::StoredToken;
 pub use hearthdb_state::state::contents::{State, View};

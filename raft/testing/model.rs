@@ -220,6 +220,8 @@ impl Model {
             | Op::DropIndex { .. }
             | Op::AdvanceIndex { .. }
             | Op::SetApplication { .. }
+            | Op::HoldHistory { .. }
+            | Op::SetWallClock { .. }
             | Op::Import { .. } => {
                 unreachable!("not generated")
             }

@@ -117,6 +117,11 @@ def check_keys(api):
     ensure_equal("the keys to delete", 1, api.kv_range_history(prefix="a/").keys)
     deleted = api.kv_delete_prefix(prefix="a/")
     ensure_equal("deleted keys", 1, deleted.deleted)
+    last = api.kv_changes(prefix="a/", after=str(deleted.revision - 1)).items[0]
+    ensure_equal("the last transaction", deleted.revision, last.revision)
+    ensure_equal("the changed table", "a/", api.kv_change_summary(prefix="a/").items[0].table)
+    ensure_equal("a hold", True, api.kv_hold_history(ttl="1h").hold_ms > 0)
+    api.kv_release_history()
     api.kv_compact(body=api.models.CompactRequest(revision=deleted.revision))
 
 

@@ -24,7 +24,7 @@ const MAGIC: &str = "hearth-backup ";
 /// The newest supported backup format.
 const FORMAT_VERSION_MAX: u32 = 5;
 /// Upper bound on the combined size of the first two lines.
-const HEADER_BYTES_MAX: usize = 8192;
+pub const HEADER_BYTES_MAX: usize = 8192;
 /// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
 /// and a newline.
 const CHECKSUM_PREFIX: &str = "\nxxh3 ";
@@ -50,6 +50,9 @@ pub struct Header {
     pub term: u64,
     /// The cluster clock when the backup started, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
+    /// The wall time at that moment, in the same unit. Releases before 0.6.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
     /// Number of keys.
     pub keys: u64,
     /// Number of age lists.
@@ -66,6 +69,18 @@ pub struct Header {
     /// The first of those keys. The log of the node that wrote the backup has all of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
+}
+
+impl Header {
+    /// Returns the time of the backup, in milliseconds since the Unix epoch.
+    pub fn taken_ms(&self) -> u64 {
+        self.time_ms.unwrap_or(self.clock_ms)
+    }
+
+    /// Returns what to add to a deadline in the backup to get its wall time, in milliseconds.
+    pub fn clock_offset_ms(&self) -> i64 {
+        self.taken_ms().checked_signed_diff(self.clock_ms).unwrap_or(0)
+    }
 }
 
 fn is_zero(count: &u64) -> bool {

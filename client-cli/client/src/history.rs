@@ -1,14 +1,20 @@
-//! The history of keys, and its times: `/v1/history`.
+//! The history of keys, and its times: `/v1/history` and `/v1/changes`.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+pub use hearthdb_api::changes::{
+    Change, ChangeCount, ChangePage, ChangeSummary, KeyVersion, RevertedTransaction, Transaction,
+};
 pub use hearthdb_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
 use hearthdb_api::kv::KeyPage;
+use hyper::Method;
 
-use crate::client::Client;
+use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::list::ListOptions;
 use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
+use crate::wire::format_ms;
 
 /// The start of the year 10000, which RFC 3339 cannot express.
 const UNIX_SECONDS_END: u64 = 253_402_300_800;
@@ -47,8 +53,36 @@ impl Client {
     pub async fn kv_range_history(&self, keys: &ListOptions) -> Result<RangeHistory, Error> {
         self.read(select("/v1/history", keys).finish()).await
     }
+
+    /// Returns a page of the transactions that changed `keys`, with up to
+    /// [`page_keys_max`](ListOptions::page_keys_max) changes. It starts [`after`](ListOptions::after) a
+    /// revision or the previous page's `next`, and ends with [`revision`](ListOptions::revision).
+    /// Needs nodes of 0.6.0 or later.
+    pub async fn kv_changes(&self, keys: &ListOptions) -> Result<ChangePage, Error> {
+        let query = select_period("/v1/changes", keys);
+        self.read(query.with_optional("limit", keys.page_keys_max).finish()).await
+    }
+
+    /// Like [`Client::kv_changes`], but counts the changes by minute and table.
+    pub async fn kv_change_summary(&self, keys: &ListOptions) -> Result<ChangeSummary, Error> {
+        self.read(select_period("/v1/changes/summary", keys).finish()).await
+    }
+
+    /// Suspends the compaction by age for `ttl`, or resumes it with `None`. Requires the admin role and
+    /// feature level 11.
+    pub async fn hold_history(&self, ttl: Option<Duration>) -> Result<HistoryStatus, Error> {
+        let method = if ttl.is_some() { Method::PUT } else { Method::DELETE };
+        let path = Query::new("/v1/compact/hold").with_optional("ttl", ttl.map(format_ms));
+        let call = Call::write(method, path.finish(), None);
+        self.call(Call { kind: RequestKind::IdempotentWrite, ..call }).await?.json()
+    }
 }
 
 fn select(resource: &str, keys: &ListOptions) -> Query {
     Query::new(resource).with_keys(&keys.prefix, &[("start", &keys.start), ("end", &keys.end)])
+}
+
+fn select_period(resource: &str, keys: &ListOptions) -> Query {
+    let query = select(resource, keys).with_optional("after", keys.after.as_ref());
+    query.with_optional("until", keys.revision)
 }

@@ -47,6 +47,13 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
+    /// Returns the first position in `index` that begins with `term`. See `hearthdb_index` for both.
+    #[doc(hidden)]
+    pub async fn find_in_index(&self, index: &str, term: String) -> Result<Option<String>, Error> {
+        let list = ListOptions { prefix: term, page_keys_max: Some(1), ..ListOptions::default() };
+        Ok(self.query_index(index, &list, &[]).await?.items.pop().map(|item| item.key))
+    }
+
     /// Returns a page of positions, or fails with `precondition_failed` unless `conditions` hold at
     /// its revision.
     pub(crate) async fn query_index(

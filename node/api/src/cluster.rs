@@ -198,6 +198,9 @@ pub struct Member {
     pub replaces: Option<String>,
     /// The Raft state.
     pub state: MemberState,
+    /// The member's wall clock minus the median of the members. Absent if that is within a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_skew_ms: Option<i64>,
     /// The peer address, as `host:port`.
     pub peer: String,
     /// The client address, as `host:port`.

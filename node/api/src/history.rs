@@ -15,6 +15,12 @@ pub struct HistoryStatus {
     pub oldest_time: Option<String>,
     /// The responding node's `history.retention`. Limits on size can make the history shorter.
     pub retention_ms: u64,
+    /// The time by which the history is shorter than that, because the leader has compacted it early.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shortfall_ms: Option<u64>,
+    /// The time for which the history is still held. Absent without a hold.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub hold_ms: Option<u64>,
 }
 
 /// How far back the history reaches, and whether it could hold the deletion of a range of keys.
@@ -30,6 +36,13 @@ pub struct RangeHistory {
     pub oldest_time: Option<String>,
     /// The responding node's `history.retention`. Limits on size can make the history shorter.
     pub retention_ms: u64,
+    /// The cluster's current time, in RFC 3339. Absent if the node does not know it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub time: Option<String>,
+    /// The largest difference between a member's clock and the others. Absent if all agree within a
+    /// second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub clock_skew_ms: Option<u64>,
     /// Number of keys in the range.
     pub keys: u64,
     /// Whether these keys would stay readable in the history if they were deleted now. This is an
@@ -43,8 +56,8 @@ pub struct RangeHistory {
 pub struct KeyHistory {
     /// The current revision.
     pub revision: u64,
-    /// The oldest readable revision. The last item may be an earlier put, whose value can be read
-    /// at this revision.
+    /// The oldest readable revision. The last item may be an earlier put, which can still be read
+    /// at its own revision.
     pub oldest_revision: u64,
     /// The changes, newest first, and at most one per revision.
     pub items: Vec<KeyChange>,

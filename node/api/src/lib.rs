@@ -8,6 +8,7 @@
 
 pub mod age;
 pub mod batch;
+pub mod changes;
 pub mod cluster;
 #[cfg(feature = "crypto")]
 pub mod crypto;

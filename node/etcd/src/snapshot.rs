@@ -65,7 +65,8 @@ fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>)
     rows.extend(view.keys.iter().filter(|it| !it.0.is_internal()).map(|it| (it.0, Some(it.1))));
     rows.sort_unstable_by_key(|(key, record)| (record.map(|it| it.revision), *key));
     // etcd lets a watch start at the compacted revision, so all of its events are needed.
-    rows.extend(view.last_deleted_keys().map(|key| (key, None)));
+    let deleted = view.last_deleted_keys()?;
+    rows.extend(deleted.iter().map(|key| (key, None)));
     // `etcdutl snapshot restore --bump-revision` counts from the last row, and ignores the compaction
     // (3.5.30, `modifyLatestRevision` in etcdutl/snapshot/v3_snapshot.go).
     if view.revision() > 1 {

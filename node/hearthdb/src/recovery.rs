@@ -220,7 +220,7 @@ impl Source {
             ));
         }
         let (reader, name) = at.open().await?;
-        let taken_ms = reader.header.clock_ms;
+        let taken_ms = reader.header.taken_ms();
         clock_remedy.map_or(Ok(()), |remedy| check_clock(taken_ms, remedy))?;
         Ok((
             Self::Backup(reader.into()),

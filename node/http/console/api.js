@@ -10,7 +10,7 @@ const REASON_LENGTH_MAX = 500;
 const AUTHORIZATION_ITEM = 'hearth-authorization';
 /** The routes that have the parameter `consistency`, and those that always need a leader. */
 const LOCAL_PATHS = /^\/(age|v1\/(kv|tables|indexes))/;
-const LEADER_PATHS = /^\/v1\/(history|locks|sessions)/;
+const LEADER_PATHS = /^\/v1\/(changes|history|locks|sessions)/;
 
 /** Returns the value of the Authorization header, which is empty before a login. */
 export const getAuthorization = () => sessionStorage.getItem(AUTHORIZATION_ITEM) ?? '';

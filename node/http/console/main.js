@@ -11,6 +11,7 @@
 import { agesView } from './ages.js';
 import { getAuthorization, getJson, setCredentials, setLocalReads } from './api.js';
 import { backfillsView } from './backfills.js';
+import { changesView } from './changes.js';
 import { update } from './dom.js';
 import { indexesView } from './indexes.js';
 import { keysView } from './keys.js';
@@ -27,6 +28,7 @@ const VIEWS = {
   members: membersView,
   tables: tablesView,
   keys: keysView,
+  changes: changesView,
   indexes: indexesView,
   backfills: backfillsView,
   queues: queuesView,

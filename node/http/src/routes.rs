@@ -9,8 +9,8 @@ use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeSt
 
 use crate::api::logs::rpc;
 use crate::api::{
-    backup, batch, cluster, compact, diagnose, docs, health, history, indexes, kv, list, locks,
-    logs, metrics, sessions, tables, tokens, txn, watch,
+    backup, batch, changes, cluster, compact, diagnose, docs, health, history, indexes, kv, list,
+    locks, logs, metrics, sessions, tables, tokens, txn, watch,
 };
 use crate::endpoint::{Endpoint, erase};
 use crate::extract::Input;
@@ -44,8 +44,12 @@ pub fn all() -> Vec<Endpoint> {
         DELETE "/v1/kv/{*key}" => kv::delete, Keys(Write, Key), EntityTags, WriteHeaders;
         GET "/v1/history" => history::of_range, Keys(Read, Range);
         GET "/v1/history/{*key}" => history::of_key, Keys(Read, Key);
+        GET "/v1/changes" => changes::list, Keys(Read, Range);
+        GET "/v1/changes/summary" => changes::summary, Keys(Read, Range);
         GET "/v1/watch" => watch::watch, Keys(Read, Range);
         POST "/v1/compact" => compact::compact, Operator(Administer), JsonBody, WriteHeaders;
+        PUT "/v1/compact/hold" => compact::hold, Operator(Administer);
+        DELETE "/v1/compact/hold" => compact::release, Operator(Administer);
         GET "/v1/tables" => tables::list, Only(Read);
         GET "/v1/tables/{*table}" => tables::rows::list, Keys(Read, Table);
         GET "/v1/indexes" => indexes::list, Only(Read);

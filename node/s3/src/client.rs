@@ -154,6 +154,18 @@ impl Location {
         }
     }
 
+    /// Reads the first `bytes` of the object. Returns `None` if there is no such object.
+    pub async fn read_head(&self, bytes: u64) -> Result<Option<Bytes>, Error> {
+        if bytes == 0 {
+            return Ok(Some(Bytes::new()));
+        }
+        match self.store.get_range(&self.url.key, 0..bytes).await {
+            Ok(head) => Ok(Some(head)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(error) => Err(self.url.error("read", &error)),
+        }
+    }
+
     /// Starts a download. Returns `None` if there is no such object.
     pub async fn start_download(&self) -> Result<Option<Download>, Error> {
         if self.url.key.as_ref().is_empty() {

@@ -152,6 +152,18 @@ impl Clock {
         self.at(BootTime::now())
     }
 
+    /// Returns this machine's wall clock minus the cluster clock, if that is known.
+    pub(crate) fn wall_offset_ms(&self) -> Option<i64> {
+        // In this order, a pause between the readings makes a time select an earlier revision.
+        let clock_ms = self.now_ms()?;
+        wall_clock_ms().checked_signed_diff(clock_ms)
+    }
+
+    /// Returns the same difference during the node's previous run, if it had one.
+    pub(crate) fn previous_wall_offset_ms(&self) -> Option<i64> {
+        self.anchor.and_then(|anchor| anchor.wall_ms.checked_signed_diff(anchor.clock_ms))
+    }
+
     fn at(&self, now: BootTime) -> Option<u64> {
         let offset_ms = Some(self.offset_ms.load(Ordering::Relaxed))
             .filter(|offset_ms| *offset_ms != UNKNOWN_OFFSET)?;

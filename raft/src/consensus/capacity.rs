@@ -110,11 +110,21 @@ impl ClusterCapacity {
     /// Returns the limit of the history in bytes, if a majority of the voters is known to be short
     /// of disk space.
     pub(crate) fn low_disk_history_bytes_max(&self) -> Option<u64> {
-        let disks = self.ranked(&self.reports.load(), self.disk.space(), CapacityV1::disk);
-        let of_majority = |(disks, majority): (Vec<_>, usize)| disks.get(majority - 1).copied();
-        let disk: DiskSpace = disks.into_iter().filter_map(of_majority).min()?;
+        let disk = self.majority_disk()?;
         let bytes_max = HISTORY_BYTES_MIN.max(disk.free_bytes / HISTORY_FREE_SPACE_DIVISOR);
         disk.is_low().then_some(bytes_max)
+    }
+
+    /// Returns the free space above `storage.disk_free_min` that a majority of the voters is known
+    /// not to exceed.
+    pub(crate) fn majority_spare_bytes(&self) -> Option<u64> {
+        self.majority_disk().map(|disk| disk.free_bytes.saturating_sub(disk.free_min))
+    }
+
+    fn majority_disk(&self) -> Option<DiskSpace> {
+        let disks = self.ranked(&self.reports.load(), self.disk.space(), CapacityV1::disk);
+        let of_majority = |(disks, majority): (Vec<_>, usize)| disks.get(majority - 1).copied();
+        disks.into_iter().filter_map(of_majority).min()
     }
 
     /// Returns the highest last log index among the members that need a snapshot beyond it.

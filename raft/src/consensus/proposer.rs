@@ -222,7 +222,7 @@ impl Proposer {
         // In this order, a batch that is applied meanwhile counts twice instead of not at all.
         let reserved = self.batcher.reserved_memory_bytes();
         let (used, tombstones) = self.state.memory_usage();
-        // Compaction lags behind the deletes.
+        // Eviction lags behind the deletes.
         let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
         let free = memory_bytes_max.saturating_sub(used + excess + reserved);
         if growth_max <= free {
@@ -273,7 +273,7 @@ impl Proposer {
         let op = &decoded.op;
         let (growth, writes_value) = match op {
             _ if is_retry(decoded, &view) => (0, false),
-            Op::Compact { .. } => return Ok(()),
+            Op::Compact { .. } | Op::HoldHistory { .. } => return Ok(()),
             _ => (view.growth_bytes(op), view.writes_value(op)),
         };
         let bookkeeping = bookkeeping(decoded, &view);

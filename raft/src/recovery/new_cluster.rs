@@ -11,7 +11,7 @@ use hearthdb_state::command::once_key::is_once_key;
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::fs;
 use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State};
+use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State, WALL_CLOCK_KEY};
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
 use hearthdb_state::state::jobs::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
@@ -24,7 +24,8 @@ use hearthdb_state::value_log::ValueDirectory;
 use hearthdb_state::value_log::builder::ValueImporter;
 use hearthdb_storage::checkpoint;
 use hearthdb_storage::disk::data_dir::{
-    ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR, STATE_DIR,
+    ADDED_MEMBER_ID_MIN, BOOT_CLOCK_FILE, CLOCK_FILE, DataDir, IDENTITY_FILE, Identity, LOG_DIR,
+    STATE_DIR,
 };
 use hearthdb_storage::disk::marker;
 use hearthdb_storage::disk::staging_dir::StagingDir;
@@ -32,6 +33,7 @@ use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::RaftLogStorage;
 use prometheus::Registry;
 
+use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
 use crate::membership::cluster_id::{self, ClusterOrigin};
 use crate::recovery::error::RecoveryError;
@@ -191,13 +193,19 @@ impl StagedCluster {
                 (source_revision, created.fold(source_revision + 1, u64::max), false)
             }
         };
-        state.clock_ms = state.clock_ms.max(now_ms);
+        // The deadlines in the state keep their wall times.
+        state.clock_ms = state.clock_ms.max(state.wall_clock().clock_ms(now_ms));
+        // Writing the files takes time, during which the cluster clock must run.
+        let anchors = [
+            ClockAnchor { clock_ms: state.clock_ms, wall_ms: now_ms },
+            BootTime::now().anchor(state.clock_ms),
+        ];
         let counts = prune(&mut state);
         let log = self.importer.finish().map_err(io_error)?;
         state.history = History::open(log, compacted_revision, Vec::new());
         state.revision = revision;
         let name = member.name.clone();
-        let written = write_node_files(self.staging, member, origin, state, index).await;
+        let written = write_node_files(self.staging, member, origin, state, index, anchors).await;
         let (cluster_id, previous_data) = written.map_err(io_error)?;
         Ok(NewCluster {
             cluster_id,
@@ -274,6 +282,9 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         } else if *key == APPLICATION_KEY {
             // The data still belongs to its application, whichever program restores it.
             continue;
+        } else if *key == WALL_CLOCK_KEY {
+            // The new cluster continues the cluster clock.
+            continue;
         } else if key.starts_with(INDEX_PREFIX.as_bytes()) {
             // The rows keep their terms, so even a build or a drop continues where it was.
             continue;
@@ -338,6 +349,7 @@ async fn write_node_files(
     origin: ClusterOrigin,
     mut state: State,
     index: u64,
+    [anchor, boot_anchor]: [ClockAnchor; 2],
 ) -> io::Result<(u128, Option<PathBuf>)> {
     let (node_id, member) = (ADDED_MEMBER_ID_MIN + index, Member { level: LEVEL_LATEST, ..member });
     let last = LogIdV1 { term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term), index };
@@ -351,8 +363,9 @@ async fn write_node_files(
         .await?;
     let cluster_id = cluster_id::generate(origin);
     checkpoint::write_initial(&staging.path().join(STATE_DIR), &state, Some(cluster_id))?;
-    let anchor = BootTime::now().anchor(state.clock_ms);
-    anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
+    boot_anchor.write_for_boot(&staging.path().join(BOOT_CLOCK_FILE))?;
+    // The machine may restart before the node does.
+    anchor.write(&staging.path().join(CLOCK_FILE))?;
     let identity = Identity {
         cluster_id,
         node_id,

@@ -92,7 +92,12 @@ fn stage(
     let items = [header.keys, header.names, header.answers];
     let items = items.into_iter().fold(0, u64::saturating_add);
     let mut staged = StagedCluster::create(Arc::clone(dir), header.data_bytes, items)?;
+    let offset_ms = header.clock_offset_ms();
     let mut state = backup.read_state(&mut staged.importer)?;
+    // A cluster below feature level 11 has no record of its own.
+    if !state.wall_clock().agrees_with(offset_ms) {
+        state.set_wall_clock(offset_ms, None);
+    }
     if queues == QueuePolicy::Pause && state.get(QUEUES_PAUSED_KEY).is_none() {
         let key = Key::from(QUEUES_PAUSED_KEY);
         let revision = state.revision().max(1);

@@ -136,7 +136,7 @@ impl SurvivingNode {
                 last_log_index: state.applied_index(),
                 last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
                 committed_index: index(committed.max(view.last_applied)),
-                clock_ms: state.clock_ms,
+                clock_ms: state.wall_clock().time_ms(state.clock_ms),
                 keys: (state.keys.len() - state.scan_prefix(INTERNAL_KEY_PREFIX).count()) as u64,
                 data_bytes: state.data_bytes,
             };

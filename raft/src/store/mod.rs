@@ -165,7 +165,14 @@ impl RaftStore {
     pub fn backup(&self, view: View) -> Backup {
         let clock_ms = self.clock_ms(&view);
         let activity = Arc::clone(self.state.activity());
-        Backup::new(view, self.identity.cluster_id, &self.identity.name, clock_ms, activity)
+        let time = self.history_clock(&view).map(|clock| clock.time_of(clock_ms));
+        let time = time.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
+        let recorded_ms = view.wall_clock().time_ms(clock_ms);
+        let Identity { cluster_id, name, .. } = &self.identity;
+        let mut backup = Backup::new(view, *cluster_id, name, clock_ms, activity);
+        backup.header.time_ms =
+            time.and_then(|it| it.as_millis().try_into().ok()).or(Some(recorded_ms));
+        backup
     }
 
     /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since

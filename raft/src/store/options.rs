@@ -89,7 +89,8 @@ pub struct StoreOptions {
     /// Time for which changes are retained for watches and historical reads.
     pub history_retention: Duration,
     /// Maximum size of the retained changes on disk, in bytes. It overrides `history_retention`.
-    pub history_bytes_max: u64,
+    /// With `None`, it follows the space on the members' disks.
+    pub history_bytes_max: Option<u64>,
     /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,
 }

@@ -45,6 +45,8 @@ pub struct MemberStatus {
     pub feature_level_max: Option<u16>,
     /// The member's own report, or the error from requesting it.
     pub report: Result<MemberReport, String>,
+    /// The member's wall clock minus the median of the members, if they differ by over a second.
+    pub clock_skew_ms: Option<i64>,
     /// The damage to the member's files, or `None` if it did not report that.
     pub repairs: Option<RepairReport>,
     /// The paths at which the member keeps its data from before a rejoin or recovery.

@@ -51,7 +51,7 @@ pub(crate) fn test_options(name: &str, disk: &Path) -> StoreOptions {
         scrub_interval: Duration::from_secs(5),
         // Compact several times during a simulation, so that value files are collected.
         history_retention: Duration::from_secs(5),
-        history_bytes_max: 1 << 20,
+        history_bytes_max: Some(1 << 20),
         tracer: None,
     }
 }

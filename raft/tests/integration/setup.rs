@@ -51,7 +51,7 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
         cache_bytes: 8 << 20,
         scrub_interval: Duration::ZERO,
         history_retention: Duration::from_secs(3600),
-        history_bytes_max: 1 << 30,
+        history_bytes_max: None,
         tracer: None,
     }
 }

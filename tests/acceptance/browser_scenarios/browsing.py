@@ -144,7 +144,7 @@ def narrow_window(node, page):
     views = {
         "Members": "Latency", "Ages": "lines", "Locks": "www", "Logs": "recent lines",
         "Indexes": "No indexes", "Backfills": "No backfills",
-        "Queues": "No queues", "Runbook": "quorum",
+        "Changes": "per minute", "Queues": "No queues", "Runbook": "quorum",
     }
     for view, text in views.items():
         page.click(view)

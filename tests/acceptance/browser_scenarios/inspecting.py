@@ -17,7 +17,7 @@ def check(sandbox, browser):
     for step in (
         invalid_json, formatted_json, hex_view, binary_keys, search, folder_delete,
         folder_conflicts, permanent_delete, json_rows, indexes, queues, sessions, age_names,
-        compute, charts,
+        compute, charts, changes,
     ):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
@@ -43,6 +43,18 @@ def failed_backfill(sandbox, browser):
     node.put(f"teams/{1:020}", '"NO"')
     page.shows("watching\t0", ".backfills")
     ensure(not page.errors, f"failed_backfill: {page.errors}")
+
+
+def changes(node, page):
+    """a period is chosen from the chart of changes, which lists its fields and how to undo it"""
+    node.put("prices/tea", '{"cents":9007199254740993,"name":"<b>"}')
+    node.put("prices/tea", '{"cents":9007199254740992,"name":"<b>"}')
+    last = node.item("prices/tea")["revision"]
+    page.go("changes", prefix="prices/")
+    page.shows("prices/ 2", ".legend")
+    page.run("() => [...document.querySelectorAll('.bars button:enabled')].at(-1).click()")
+    page.shows("cents: 9007199254740993 → 9007199254740992", ".transactions")
+    page.shows(f"--until {last} -- prices/", ".period")
 
 
 def keys(node, prefix):

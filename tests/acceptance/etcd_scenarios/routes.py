@@ -61,7 +61,7 @@ REQUESTS = {
     "POST /v1/cluster/upgrade": ("/v1/cluster/upgrade?dry_run=true", None),
     **{route: (f"{route.split()[1]}?prefix=app/k", None)
        for route in ("GET /age", "GET /ages", "GET /v1/kv", "DELETE /v1/kv", "GET /v1/history",
-                     "GET /v1/watch", "GET /v1/locks")},
+                     "GET /v1/changes", "GET /v1/changes/summary", "GET /v1/watch", "GET /v1/locks")},
     **{f"{method} /v1/{kind}/{{name}}": (f"/v1/{kind}/app/k?session={UNKNOWN}", None)
        for method in ("PUT", "DELETE") for kind in ("locks", "elections")},
 }

@@ -72,19 +72,28 @@ async fn full_store_rejects_only_growth() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tombstones_are_compacted_to_fit_in_memory() {
-    let (_cluster, api) = start_single_node(&[SMALLEST_QUOTA]).await;
+async fn tombstones_leave_memory_without_shortening_the_history() {
+    let (mut cluster, api) = start_single_node(&[SMALLEST_QUOTA]).await;
     let prefix = "k".repeat(990);
+    let mut deletes = Vec::new();
     // 4,000 tombstones take over 4 MiB.
-    for _ in 0..8 {
+    for _ in 0..16 {
         assert_eq!(fill(&api, &prefix, 5, &Value::Null).await, 5);
-        api.send_ok("DELETE /v1/kv?prefix=k", "").await;
+        deletes.push(api.send_ok("DELETE /v1/kv?prefix=k", "").await["revision"].as_u64().unwrap());
+        wait_until("tombstones are removed", async || {
+            api.metric("hearth_history_tombstone_bytes").await.unwrap() <= 4 << 20
+        })
+        .await;
     }
-    wait_until("tombstones are removed", async || {
-        api.metric("hearth_history_compacted_revision").await.unwrap() > 0
-            && api.metric("hearth_history_tombstone_bytes").await.unwrap() <= 4 << 20
-    })
-    .await;
+    for _ in 0..2 {
+        for revision in &deletes {
+            let request = format!("GET /v1/kv?limit=1&count=true&revision={}", revision - 1);
+            assert_eq!(api.send_ok(&request, "").await["count"], 500);
+        }
+        assert!(api.metric("hearth_history_tombstone_bytes").await.unwrap() <= 4 << 20);
+        cluster.terminate(0).await.unwrap();
+        cluster.restart(0).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

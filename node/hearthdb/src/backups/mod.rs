@@ -205,10 +205,10 @@ async fn write_backup(
     prefix: &str,
     store: &RaftStore,
 ) -> anyhow::Result<BackupFile> {
-    let time =
-        humantime::format_rfc3339_seconds(SystemTime::now()).to_string().replace(['-', ':'], "");
-    let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     let backup = store.backup(store.linearizable_view().await?);
+    let time = SystemTime::UNIX_EPOCH + Duration::from_millis(backup.header.taken_ms());
+    let time = humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "");
+    let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
     directory.save(&name, backup, schedule.disk_free_min).await?;
     schedule.rotate(directory, prefix, &name).await
 }

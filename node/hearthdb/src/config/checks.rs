@@ -159,7 +159,7 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("idempotency.bytes_max", s.idempotency_bytes_max.as_u64()),
         ("idempotency.keys_max", s.idempotency_keys_max.unwrap_or(u64::MAX)),
         ("watch.streams_max", s.watch_streams_max as u64),
-        ("history.bytes_max", s.history_bytes_max.as_u64()),
+        ("history.bytes_max", s.history_bytes_max.map_or(u64::MAX, |size| size.as_u64())),
         ("storage.checkpoint_bytes", s.storage_checkpoint_bytes.as_u64()),
     ];
     for (key, value) in positive {

@@ -26,7 +26,8 @@ pub(crate) fn register_limit_metrics(
             // In seconds; 0 without backups.
             ("backup.interval", backup_interval),
             ("http.buffer_bytes_max", options.admission.buffer_bytes_max as u64),
-            ("history.bytes_max", store.history_bytes_max),
+            // 0 if it follows the disk.
+            ("history.bytes_max", store.history_bytes_max.unwrap_or(0)),
             ("http.connections_max", options.connections_max as u64),
             ("http.queue_max", options.admission.queue_max as u64),
             ("idempotency.bytes_max", store.idempotency_bytes_max),

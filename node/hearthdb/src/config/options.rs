@@ -477,7 +477,7 @@ fn store_options(s: &Settings) -> StoreOptions {
         idempotency_keys_max: s.idempotency_keys_max.unwrap_or(u64::MAX),
         verify_interval: s.cluster_verify_interval,
         history_retention: s.history_retention,
-        history_bytes_max: s.history_bytes_max.as_u64(),
+        history_bytes_max: s.history_bytes_max.map(|size| size.as_u64()),
         // Created at startup.
         tracer: None,
     }

@@ -467,9 +467,10 @@ keys! {
         #[arg(default_value = "24h", value_name = "TIME", value_parser = parse_duration)]
         pub history_retention: Duration,
         /// Maximum disk space for history. Above it, the leader compacts revisions that are younger
-        /// than history.retention. Use the same value on every node
-        #[arg(default_value = "1GiB", value_name = "SIZE", value_parser = parse_size)]
-        pub history_bytes_max: ByteSize,
+        /// than history.retention. Use the same value on every node [default: a quarter of the disk
+        /// space that is free or holds history, at least 1GiB]
+        #[arg(value_name = "SIZE", value_parser = parse_size)]
+        pub history_bytes_max: Option<ByteSize>,
 
         /// Time to cache the response to a write with an Idempotency-Key
         #[arg(default_value = "10m", value_name = "TIME", value_parser = parse_duration)]

@@ -1,14 +1,19 @@
-//! `POST /v1/compact`: discards history ahead of the automatic compaction.
+//! `/v1/compact`: discards history ahead of the automatic compaction, or suspends that.
+
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
+use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
+use hearthdb_api::history::HistoryStatus;
 use hearthdb_api::kv::{CompactRequest, CompactResponse};
-use hearthdb_raft::{Op, ReadError, Reply};
-use hearthdb_server::connections::parameters::reject_query;
+use hearthdb_raft::{Op, ReadError, Reply, WriteContext};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::Problem;
 
+use crate::api::history;
 use crate::extract::RequestHead;
 use crate::extract::body::{invalid_body, receive_json};
 use crate::extract::write::WriteOptions;
@@ -19,6 +24,59 @@ use crate::extract::write::WriteHeaders;
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
     BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
+
+errors!(HoldErrors: InvalidParameter, LevelTooLow, Overloaded, NoLeader, OutcomeUnknown);
+
+/// The duration of a hold by default, and at most. A hold that is forgotten must end.
+const HOLD_DEFAULT: Duration = Duration::from_hours(24);
+const HOLD_MAX: Duration = Duration::from_hours(30 * 24);
+
+/// The query parameters of a hold.
+#[cfg(test)]
+#[derive(utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(crate) struct HoldQuery {
+    /// The time from now on for which the hold lasts, up to 30 days.
+    #[param(default = "24h", pattern = "^[1-9][0-9]{0,1}(s|m|h)$")]
+    ttl: Option<String>,
+}
+
+/// Hold the history
+///
+/// Suspends the compaction by age, and lets the history grow to three quarters of the disk space that
+/// is free or holds history. It replaces an earlier hold. A low disk and a client can still compact.
+#[cfg_attr(test, utoipa::path(
+    put, path = "/v1/compact/hold", tag = "keys", operation_id = "kv_hold_history",
+    params(HoldQuery),
+    responses((status = 200, description = "The history is held", body = HistoryStatus), HoldErrors),
+))]
+pub(crate) async fn hold(caller: Caller, uri: Uri) -> Result<Json<HistoryStatus>, Problem> {
+    let ttl = Parameters::parse(&uri, &["ttl"])?.duration("ttl")?.unwrap_or(HOLD_DEFAULT);
+    if !(Duration::from_secs(1)..=HOLD_MAX).contains(&ttl) {
+        let ttl = humantime::format_duration(ttl);
+        return Err(invalid_parameter(format!("ttl: {ttl}. Use one second to 30 days")));
+    }
+    set_hold(&caller, ttl).await
+}
+
+/// Release the history
+///
+/// Ends a hold, if there is one. The history then returns to its limits.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/v1/compact/hold", tag = "keys", operation_id = "kv_release_history",
+    responses((status = 200, description = "There is no hold", body = HistoryStatus), HoldErrors),
+))]
+pub(crate) async fn release(caller: Caller, uri: Uri) -> Result<Json<HistoryStatus>, Problem> {
+    reject_query(&uri)?;
+    set_hold(&caller, Duration::ZERO).await
+}
+
+async fn set_hold(caller: &Caller, ttl: Duration) -> Result<Json<HistoryStatus>, Problem> {
+    let op = Op::HoldHistory { ttl_ms: ttl.as_millis().try_into().unwrap_or(u64::MAX) };
+    caller.write(&op, &mut WriteContext::default(), None).await?;
+    let view = caller.linearizable_view().await?;
+    Ok(Json(history::status(caller.store().await?, &view)))
+}
 
 /// Compact the history
 ///

@@ -31,6 +31,7 @@ const FILES: &[(&str, &str)] = embed![
     "ages.js",
     "api.js",
     "backfills.js",
+    "changes.js",
     "chart.js",
     "compute.js",
     "console.css",
@@ -76,8 +77,8 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, tables, keys, indexes, backfills, queues, age lists, locks, sessions and
-/// logs. It loads no external resources.
+/// A page that shows members, tables, keys, changes, indexes, backfills, queues, age lists, locks,
+/// sessions and logs. It loads no external resources.
 #[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(

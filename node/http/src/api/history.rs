@@ -61,15 +61,16 @@ pub(crate) async fn of_key(caller: Caller, uri: Uri) -> Result<Response, Problem
     let _permit = caller.admit(Work::Scan).await?;
     let (view, headers) = read_view(&caller, Consistency::Linearizable, None).await?;
     let (revision, oldest_revision) = (view.revision(), view.oldest_readable_revision().max(1));
+    let clock = store.history_clock(&view);
     let changes = store.key_history(view, key, before, limit + 1).await?;
-    let clock = store.history_clock();
+    let clock = clock.as_ref();
     let items = Vec::from_iter(changes.iter().take(limit).map(|change| to_item(change, clock)));
     let next = items.last().filter(|_| changes.len() > limit).map(|item| item.revision);
     let page = KeyHistory { revision, oldest_revision, items, next };
     Ok((headers, reservation.into_response(&page)?).into_response())
 }
 
-fn to_item(change: &hearthdb_raft::KeyChange, clock: Option<HistoryClock>) -> KeyChange {
+fn to_item(change: &hearthdb_raft::KeyChange, clock: Option<&HistoryClock>) -> KeyChange {
     let (event, version, bytes) = match change.outcome {
         KeyOutcome::Put { version, bytes } => (KeyEvent::Put, Some(version), Some(bytes as u64)),
         KeyOutcome::Removed(Removal::Deleted) => (KeyEvent::Delete, None, None),
@@ -96,26 +97,32 @@ pub(crate) async fn of_range(caller: Caller, uri: Uri) -> Result<Response, Probl
     let range = Selection::from_query(&uri)?.range;
     let store = caller.store().await?;
     let _permit = caller.admit(Work::Scan).await?;
+    let members = store.members().await;
     let (view, headers) = read_view(&caller, Consistency::Linearizable, None).await?;
-    let HistoryStatus { oldest_revision, oldest_time, retention_ms } = status(store, &view);
-    let (revision, keys) = (view.revision(), view.count_client_keys(&range));
-    let is_delete_undoable = keys == 0 || store.is_delete_undoable(view, range).await?;
+    let HistoryStatus { oldest_revision, oldest_time, retention_ms, .. } = status(store, &view);
+    let skews = members.iter().filter_map(|member| member.clock_skew_ms);
+    let keys = view.count_client_keys(&range);
     let body = RangeHistory {
-        revision,
+        revision: view.revision(),
         oldest_revision,
         oldest_time,
         retention_ms,
+        time: store.history_clock(&view).map(|clock| format_time(clock.now())),
+        clock_skew_ms: skews.map(i64::unsigned_abs).max(),
         keys,
-        is_delete_undoable,
+        is_delete_undoable: keys == 0 || store.is_delete_undoable(view, range, &members).await?,
     };
     Ok((headers, Json(body)).into_response())
 }
 
 /// Returns how far back the history of `state` reaches.
 pub(super) fn status(store: &RaftStore, state: &State) -> HistoryStatus {
+    let clock = store.history_clock(state);
     HistoryStatus {
         oldest_revision: state.oldest_readable_revision().max(1),
-        oldest_time: store.history_clock().and_then(|it| it.oldest_time(state)).map(format_time),
+        oldest_time: clock.and_then(|clock| clock.oldest_time(state)).map(format_time),
+        shortfall_ms: Some(store.history_shortfall_ms(state)).filter(|ms| *ms > 0),
+        hold_ms: state.history_hold_ms(store.now_ms()),
         retention_ms: u64::try_from(store.history_retention().as_millis()).unwrap_or(u64::MAX),
     }
 }

@@ -211,10 +211,20 @@ async fn past_record(
     let store = caller.store().await?;
     let _permit = caller.admit(Work::Scan).await?;
     let (view, headers) = read_view(caller, consistency, Some(revision)).await?;
-    let request =
-        RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(key)) };
-    let mut page = store.range(view, request).await?;
-    Ok((page.records.pop().map(|(_, record)| record), headers))
+    let read = async |revision| {
+        let request =
+            RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::single(key)) };
+        let mut page = store.range(view.clone(), request).await?;
+        Ok::<_, Problem>(page.records.pop().map(|(_, record)| record))
+    };
+    // The history of a key ends with a put that may precede the oldest revision.
+    let oldest = view.oldest_readable_revision();
+    if revision < oldest
+        && let Some(record) = read(oldest).await?.filter(|record| record.revision <= revision)
+    {
+        return Ok((Some(record), headers));
+    }
+    Ok((read(revision).await?, headers))
 }
 
 /// Write a key

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod batch;
+pub(crate) mod changes;
 pub(crate) mod cluster;
 pub(crate) mod compact;
 #[cfg(feature = "console")]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use hearthdb_raft::{HistoryClock, State};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, parse_digits};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
@@ -29,17 +30,15 @@ pub(crate) async fn revision_at(
             "at: a time needs a linearizable read. Remove consistency and max_staleness",
         ));
     }
-    let now = SystemTime::now();
+    let view = caller.linearizable_view().await?;
+    let clock = require_clock(caller, &view).await?;
+    let now = clock.now();
     if time > now + CLOCK_SKEW_MAX {
         return Err(invalid_parameter(format!(
-            "at: {at} is in the future; this node's time is {}. Check the date and the time zone",
+            "at: {at} is in the future; the cluster's time is {}. Check the date and the time zone",
             format_time(now)
         )));
     }
-    let view = caller.linearizable_view().await?;
-    let clock = caller.store().await?.history_clock().ok_or_else(|| {
-        Problem::new(Code::NoLeader, "this node has not learned the cluster clock yet. Retry")
-    })?;
     clock.revision_at(&view, time).ok_or_else(|| {
         let (oldest, newest) = (view.oldest_readable_revision(), view.revision());
         let detail = format!(
@@ -48,6 +47,13 @@ pub(crate) async fn revision_at(
             format_time(clock.oldest_time(&view).unwrap_or(now))
         );
         Problem::new(Code::Compacted, detail).with_revisions(oldest, newest)
+    })
+}
+
+/// Returns the clock that dates the history of `state`.
+pub(crate) async fn require_clock(caller: &Caller, state: &State) -> Result<HistoryClock, Problem> {
+    caller.store().await?.history_clock(state).ok_or_else(|| {
+        Problem::new(Code::NoLeader, "this node has not learned the cluster clock yet. Retry")
     })
 }
 

@@ -222,7 +222,10 @@ impl Caller {
                     // Repeating these operations has no further effect.
                     None => matches!(
                         op,
-                        Op::AcquireLock { .. } | Op::Compact { .. } | Op::CreateIndex { .. }
+                        Op::AcquireLock { .. }
+                            | Op::Compact { .. }
+                            | Op::CreateIndex { .. }
+                            | Op::HoldHistory { .. }
                     ),
                 })
             }

@@ -6,7 +6,7 @@ use hearthdb_monitoring::metrics::{counter, gauge, histogram};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
 use hearthdb_state::value_log::ValueDirectory;
-use prometheus::{Histogram, IntCounter, IntGauge, Registry};
+use prometheus::{Gauge, Histogram, IntCounter, IntGauge, Registry};
 
 /// Metrics for the state machine and its checkpoints.
 #[derive(Clone)]
@@ -106,6 +106,8 @@ impl StateMetrics {
 pub(crate) struct HistoryGauges {
     compacted_revision: IntGauge,
     age_seconds: IntGauge,
+    shortfall_seconds: IntGauge,
+    clock_offset_seconds: Gauge,
     bytes: IntGauge,
     tombstone_bytes: IntGauge,
     files: IntGauge,
@@ -119,7 +121,20 @@ pub(crate) struct HistoryGauges {
 
 impl HistoryGauges {
     pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+        let clock_offset_seconds = Gauge::new(
+            "hearth_clock_offset_seconds",
+            "This node's wall clock minus the cluster clock, in seconds. It is the same on all \
+             nodes whose clocks agree.",
+        )?;
+        registry.register(Box::new(clock_offset_seconds.clone()))?;
         Ok(Self {
+            clock_offset_seconds,
+            shortfall_seconds: gauge(
+                registry,
+                "hearth_history_shortfall_seconds",
+                "Time by which the history is shorter than history.retention, because the leader \
+                 has compacted it early.",
+            )?,
             compacted_revision: gauge(
                 registry,
                 "hearth_history_compacted_revision",
@@ -139,8 +154,8 @@ impl HistoryGauges {
             tombstone_bytes: gauge(
                 registry,
                 "hearth_history_tombstone_bytes",
-                "Estimated memory used by the tombstones of deleted keys, in bytes. Limited to an \
-                 eighth of storage.memory_bytes_max.",
+                "Estimated memory used by the tombstones of deleted keys, in bytes. Above an \
+                 eighth of storage.memory_bytes_max, the oldest are read from disk instead.",
             )?,
             files: gauge(
                 registry,
@@ -178,6 +193,11 @@ impl HistoryGauges {
                 "Number of bytes of value files that the background scrub has verified.",
             )?,
         })
+    }
+
+    pub(crate) fn observe_times(&self, shortfall_ms: u64, clock_offset_ms: Option<i64>) {
+        set(&self.shortfall_seconds, shortfall_ms / 1000);
+        self.clock_offset_seconds.set(clock_offset_ms.map_or(f64::NAN, |it| it as f64 / 1000.0));
     }
 
     pub(crate) fn observe(&self, history: &History, age_ms: u64, directory: &ValueDirectory) {

@@ -120,7 +120,11 @@ fn read_error(error: io::Error) -> ReadError {
 
 /// Checks that `revision` lies between `oldest` and the revision of `view`. Returns whether it is
 /// the latter.
-fn check_revision(view: &View, revision: Option<u64>, oldest: u64) -> Result<bool, ReadError> {
+pub(super) fn check_revision(
+    view: &View,
+    revision: Option<u64>,
+    oldest: u64,
+) -> Result<bool, ReadError> {
     let newest = view.revision();
     // The leader compacts lost history, but only if it has lost some itself.
     let oldest = revision.map_or(oldest, |_| oldest.max(view.history.log.lost_revision()));

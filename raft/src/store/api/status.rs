@@ -5,6 +5,8 @@ use std::sync::atomic::Ordering;
 
 use futures_util::future::BoxFuture;
 use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::wall_clock::{TOLERANCE_MS, WallClock};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::member_change::cluster_feature_level;
 use hearthdb_state::types::raft::TypeConfig;
@@ -14,6 +16,7 @@ use openraft::{Instant as _, ServerState};
 
 use crate::membership::join::has_taken_over;
 use crate::store::leader_router::Leadership;
+use crate::store::maintenance::wall_time;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus};
 use crate::store::{RaftStore, replicas};
 
@@ -60,12 +63,14 @@ impl RaftStore {
             let membership = metrics.membership_config.membership();
             let reports =
                 membership.nodes().map(|(id, member)| self.member_status(*id, member, &metrics));
+            let mut members = futures_util::future::join_all(reports).await;
+            subtract_median_offset(&mut members, &self.state.with_state(State::wall_clock));
             ClusterStatus {
                 node,
                 feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
                 is_change_in_progress: membership.get_joint_config().len() > 1
                     || !metrics.committed_membership_config.voter_ids().eq(membership.voter_ids()),
-                members: futures_util::future::join_all(reports).await,
+                members,
             }
         })
     }
@@ -77,19 +82,21 @@ impl RaftStore {
         metrics: &RaftMetrics<TypeConfig>,
     ) -> MemberStatus {
         let is_local = id == self.identity.node_id;
-        let (report, repairs, aside_directories, application) = if is_local {
+        let (report, repairs, aside_directories, application, clock_offset_ms) = if is_local {
             let repairs = self.repair_metrics.report();
             (
                 Ok(self.reporter.report().into()),
                 Some(repairs),
                 self.reporter.aside_directories(),
                 self.reporter.application(),
+                self.clock.wall_offset_ms(),
             )
         } else {
             let repairs = replicas::fetch_report(&self.router.peers, id, member);
             let aside = self.router.fetch_aside_directories(id, member);
             let application = self.router.fetch_application(id, member);
-            tokio::join!(self.router.fetch_report(id, member), repairs, aside, application)
+            let offset = wall_time::fetch_offset(&self.router, id, member);
+            tokio::join!(self.router.fetch_report(id, member), repairs, aside, application, offset)
         };
         let last_contact = metrics
             .heartbeat
@@ -109,6 +116,7 @@ impl RaftStore {
             aside_directories,
             application: application.map(|it| (it.name, it.version)),
             last_contact,
+            clock_skew_ms: clock_offset_ms,
         }
     }
 
@@ -128,13 +136,15 @@ impl RaftStore {
         let (applied_index, state_hash) =
             self.state.with_state(|state| (state.applied_index(), state.hash));
         self.gauges.observe(&metrics, self.leader_with_quorum(&metrics), applied_index, state_hash);
-        let (history, oldest_ms) = self
-            .state
-            .with_state(|state| (state.history.clone(), state.timeline().oldest_clock_ms()));
+        let (history, oldest_ms, shortfall_ms) = self.state.with_state(|state| {
+            let oldest_ms = state.timeline().oldest_clock_ms();
+            (state.history.clone(), oldest_ms, self.history_shortfall_ms(state))
+        });
         // The clock of a new cluster is 0 until its first command.
         let age_ms = if oldest_ms == 0 { 0 } else { self.now_ms().saturating_sub(oldest_ms) };
         let directory = self.checkpoints.value_directory();
         self.gauges.history.observe(&history, age_ms, directory);
+        self.gauges.history.observe_times(shortfall_ms, self.clock.wall_offset_ms());
         self.gauges.log.observe(self.log.disk_bytes());
         self.gauges.disk.observe(self.disk_free_bytes());
         self.sessions.refresh_metrics();
@@ -155,5 +165,15 @@ impl RaftStore {
     /// Returns the leader, if known.
     pub fn leader(&self) -> Option<Arc<Member>> {
         self.router.leadership.borrow().leader.as_ref().map(|(_, member)| Arc::clone(member))
+    }
+}
+
+/// Turns the offset of each member's clock into its skew.
+fn subtract_median_offset(members: &mut [MemberStatus], recorded: &WallClock) {
+    let offsets = members.iter().filter_map(|member| member.clock_skew_ms);
+    let median_ms = wall_time::median(offsets.collect(), recorded).unwrap_or(0);
+    for member in members {
+        let skew_ms = member.clock_skew_ms.map(|offset_ms| offset_ms.saturating_sub(median_ms));
+        member.clock_skew_ms = skew_ms.filter(|it| it.unsigned_abs() > TOLERANCE_MS);
     }
 }

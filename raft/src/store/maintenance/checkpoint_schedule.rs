@@ -54,7 +54,7 @@ pub(crate) async fn run(
             commands: options.checkpoint_commands,
             // Until a checkpoint, compacted history stays on disk and deleted keys stay in memory,
             // so scale checkpoints with both limits.
-            bytes: (options.history_bytes_max / 4)
+            bytes: (options.history_bytes_max.unwrap_or(super::history::DEFAULT_BYTES_MIN) / 4)
                 .min(options.memory_bytes_max / 4)
                 .max(HISTORY_CHECKPOINT_BYTES_MIN)
                 .min(options.checkpoint_bytes),

@@ -15,6 +15,7 @@ use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, Clock, ClockSample, wall_clock_ms};
 use crate::consensus::state_machine::StateHandle;
 use crate::store::leader_router::{LeaderRouter, wait_for_change};
+use crate::store::maintenance::wall_time;
 use crate::transport::handshake::message::Channel;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::single_call;
@@ -42,13 +43,24 @@ pub(crate) async fn run(
         wait_for_change(&mut leadership, delay).await;
         delay = (delay * 2).min(SYNC_INTERVAL);
     }
+    // This must note the clock before a command can be stamped with it.
+    let recorder = wall_time::record(&router, &state, &clock);
+    tokio::select! {
+        biased;
+        () = recorder => {}
+        () = synchronize(&router, &clock, data_dir) => {}
+    }
+}
+
+async fn synchronize(router: &LeaderRouter, clock: &Clock, data_dir: PathBuf) {
+    let mut leadership = router.leadership.clone();
     // Write the anchors after every start, because the machine may have rebooted.
     let (mut saved, mut is_failing) = (None, false);
     loop {
         let current = leadership.borrow_and_update().clone();
         let mut next_sync = SYNC_INTERVAL;
         if let (false, Some((id, leader))) = (current.is_leader, &current.leader) {
-            match query_clock(&router, *id, leader).await {
+            match query_clock(router, *id, leader).await {
                 // Ignore the sample if this node has become the leader in the meantime.
                 Some(sample) if !router.leadership.borrow().is_leader => {
                     clock.sync_with_leader(sample)
@@ -57,7 +69,7 @@ pub(crate) async fn run(
                 None => next_sync = CLOCK_REQUEST_TIMEOUT,
             }
         }
-        if let Some(anchor) = current_anchor(&clock).filter(|anchor| anchor.should_replace(saved)) {
+        if let Some(anchor) = current_anchor(clock).filter(|anchor| anchor.should_replace(saved)) {
             match write_anchors(anchor, data_dir.clone()).await {
                 Ok(()) => (saved, is_failing) = (Some(anchor), false),
                 // The old anchor remains on disk and is still usable, only less accurate.

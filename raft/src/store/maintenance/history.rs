@@ -11,8 +11,7 @@ use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::deletion_summary::DeletionSummaryV1;
-use hearthdb_state::state::history::{DeletionCost, History};
-use hearthdb_state::state::memory::history_allowance_bytes;
+use hearthdb_state::state::history::{History, deletion_log_bytes};
 use hearthdb_state::sys::is_disk_full_error;
 use hearthdb_state::threads::background::{Priority, run_with_priority};
 use hearthdb_state::threads::blocking::blocking;
@@ -44,16 +43,27 @@ const UNDO_RETENTION_MIN: Duration = Duration::from_secs(60);
 const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
 /// Pause before a collection that could not finish is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum number of retained deletions, however much memory there is.
-const DELETIONS_MAX: usize = 1_000_000;
+/// Lower bound of the default limit on the size of the history.
+pub(crate) const DEFAULT_BYTES_MIN: u64 = 1 << 30;
 /// Number of tombstones removed per acquisition of the state lock, which takes about 1 ms.
 const TOMBSTONES_PER_LOCK: usize = 2048;
 
-/// The limits of the history. Exceeding any of them causes a compaction.
+/// The configured limits of the history. Exceeding either causes a compaction.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HistoryLimits {
     pub(crate) retention: Duration,
-    pub(crate) bytes_max: u64,
+    /// `None` for a share of the disk.
+    pub(crate) bytes_max: Option<u64>,
+}
+
+impl HistoryLimits {
+    /// Returns the limit on the size, if the history and the free space of a disk that is not low take
+    /// `space_bytes` together. The history gets a quarter of that, or three quarters if it `is_held`.
+    pub(crate) fn bytes_max(self, space_bytes: u64, is_held: bool) -> u64 {
+        let quarter = space_bytes / 4;
+        let bytes_max = self.bytes_max.unwrap_or(quarter.max(DEFAULT_BYTES_MIN));
+        if is_held { bytes_max.max(3 * quarter) } else { bytes_max }
+    }
 }
 
 /// Proposes compactions while this node is the leader. If a scan of the history panics, sends the
@@ -79,15 +89,19 @@ pub(crate) async fn compact(
         };
         let low_disk_bytes_max = capacity.low_disk_history_bytes_max();
         let is_disk_low = low_disk_bytes_max.is_some();
-        let bytes_max = limits.bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
         let retention =
             if is_disk_low { limits.retention.min(LOW_DISK_RETENTION) } else { limits.retention };
-        let (history, current) =
-            state.with_state(|state| (state.history.clone(), state.revision()));
+        let (history, current, is_held) = state.with_state(|state| {
+            let is_held = state.history_hold_ms(now_ms).is_some() && !is_disk_low;
+            (state.history.clone(), state.revision(), is_held)
+        });
         let compacted_revision = history.compacted_revision;
-        let memory_bytes_max = history_allowance_bytes(capacity.memory_bytes_max());
-        let bytes_max = bytes_max.min(size_limit(&history, memory_bytes_max));
+        // A new leader must not judge by its own disk alone.
+        let spare_bytes = capacity.majority_spare_bytes().unwrap_or(u64::MAX);
+        let bytes_max = limits.bytes_max(spare_bytes.saturating_add(history.bytes()), is_held);
+        let bytes_max = bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
         let mut revision = revision_by_size(&history, bytes_max);
+        let is_too_large = revision > compacted_revision;
         // Clients can recover from a compaction, but not from unreadable history. The other members
         // are damaged too, and may have lost later changes than this one.
         if history.log.lost_revision() > compacted_revision {
@@ -95,7 +109,8 @@ pub(crate) async fn compact(
         }
         // The downtime before this start may be an error of the wall clock, and no watcher could
         // catch up during it, so it does not age the history at once.
-        if started_at.elapsed() >= retention.min(STARTUP_GRACE_MAX)
+        if !is_held
+            && started_at.elapsed() >= retention.min(STARTUP_GRACE_MAX)
             && age_checked_at.is_none_or(|at| at.elapsed() >= retention / COMPACTIONS_PER_RETENTION)
         {
             age_checked_at = Some(Instant::now());
@@ -106,17 +121,12 @@ pub(crate) async fn compact(
             let expired = history.log.revision_at_time(cutoff_ms).min(current);
             revision = revision.max(expired.saturating_sub(u64::from(!is_disk_low)));
         }
-        let deletions_max =
-            deletion_limit(history.deletions.len(), history.tombstone_bytes, memory_bytes_max);
-        if history.deletions.len() > deletions_max {
-            let found = blocking(move || revision_by_deletions(&history, deletions_max));
-            match found.await {
-                Ok(found) => revision = revision.max(found),
-                Err(error) => {
-                    failure.send_replace(Some(format!("failed to compact the history: {error}")));
-                    return;
-                }
-            }
+        if is_too_large && !is_disk_low {
+            tracing::info!(
+                revision,
+                bytes_max,
+                "compacting the history early, because it exceeds history.bytes_max"
+            );
         }
         // A snapshot must end after its receiver's log, so an idle cluster needs one more entry. A
         // compaction that changes nothing provides it.
@@ -156,42 +166,17 @@ fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     Ok(Command::encode(&Op::Compact { revision, deletions })?)
 }
 
-/// Returns whether [`compact`] would keep the deletion of `range` while the disks have space. The
-/// deletion must leave a quarter of each limit for the writes that follow it.
+/// Returns whether [`compact`] would keep the deletion of `range` while the disks have `spare_bytes`.
+/// The deletion must leave a quarter of the limit for the writes that follow it.
 pub(crate) fn retains_deletion(
     state: &State,
     range: &KeyRange,
     limits: HistoryLimits,
-    memory_quota: u64,
+    spare_bytes: u64,
 ) -> bool {
-    let mut cost = DeletionCost::default();
-    state.client_keys(range).take(DELETIONS_MAX).for_each(|(key, record)| cost.add(key, record));
-    let (history, memory_bytes_max) = (&state.history, history_allowance_bytes(memory_quota));
-    let list_bytes_max = memory_bytes_max.saturating_sub(cost.replaced_list_bytes);
-    let bytes_max = size_limit(history, list_bytes_max).min(limits.bytes_max);
-    let tombstone_bytes = history.tombstone_bytes + cost.tombstone_bytes;
-    let deletions_max =
-        deletion_limit(history.deletions.len() + cost.keys, tombstone_bytes, memory_bytes_max);
-    let usage = [
-        (cost.log_bytes, bytes_max),
-        (cost.tombstone_bytes, memory_bytes_max),
-        (cost.keys as u64, deletions_max as u64),
-    ];
-    limits.retention >= UNDO_RETENTION_MIN && usage.iter().all(|&(used, max)| used <= max - max / 4)
-}
-
-/// Returns half the size of the history if its lists of replaced values take more than
-/// `memory_bytes_max`, and otherwise no limit.
-fn size_limit(history: &History, memory_bytes_max: u64) -> u64 {
-    let segments = history.log.segments().iter();
-    let lists = segments.map(|segment| segment.replaced_list_bytes(history.compacted_revision));
-    if lists.sum::<u64>() > memory_bytes_max { history.bytes() / 2 } else { u64::MAX }
-}
-
-/// Returns how many tombstones fit in `memory_bytes_max`, if `count` of them take `bytes`.
-fn deletion_limit(count: usize, bytes: u64, memory_bytes_max: u64) -> usize {
-    let fitting = memory_bytes_max / bytes.div_ceil(count.max(1) as u64).max(1);
-    usize::try_from(fitting).map_or(DELETIONS_MAX, |fitting| fitting.min(DELETIONS_MAX))
+    let bytes_max = limits.bytes_max(spare_bytes.saturating_add(state.history.bytes()), false);
+    let changes = state.client_keys(range).map(|(key, record)| deletion_log_bytes(key, record));
+    limits.retention >= UNDO_RETENTION_MIN && changes.sum::<u64>() <= bytes_max - bytes_max / 4
 }
 
 /// Returns the revision that brings the history to 7/8 of `bytes_max`, or 0 if it is within the
@@ -204,22 +189,6 @@ fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
     history.log.revision_at_address(address)
 }
 
-/// Returns the revision that leaves half of `deletions_max`, or 0 if the limit is not exceeded.
-/// A bulk delete that straddles the half is kept if it fits the limit, so that it can be undone.
-fn revision_by_deletions(history: &History, deletions_max: usize) -> u64 {
-    let revisions = history.deletions.keys().map(|(_, revision)| *revision);
-    let mut retained: Vec<u64> =
-        revisions.filter(|revision| *revision > history.compacted_revision).collect();
-    let count = retained.len();
-    if count <= deletions_max {
-        return 0;
-    }
-    let middle = *retained.select_nth_unstable(count - deletions_max / 2 - 1).1;
-    let from_middle = retained.iter().filter(|revision| **revision >= middle).count();
-    let older = retained.into_iter().filter(|revision| *revision < middle).max();
-    older.filter(|_| from_middle <= deletions_max).unwrap_or(middle)
-}
-
 /// The callers that wait for a thorough collection. Each is told whether it was complete.
 pub(crate) type CollectionRequests = Arc<Mutex<Vec<oneshot::Sender<bool>>>>;
 
@@ -229,6 +198,8 @@ pub(crate) struct GarbageCollector {
     pub(crate) checkpoints: Arc<Checkpoints>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) disk: Arc<DiskMonitor>,
+    /// The memory above which the history is evicted.
+    pub(crate) resident_bytes_max: u64,
 }
 
 impl GarbageCollector {
@@ -248,8 +219,11 @@ impl GarbageCollector {
         let mut retry_at = None;
         loop {
             tick.tick().await;
-            let compacted_revision = self.state.compacted_revision();
-            if std::mem::replace(&mut pruned_revision, compacted_revision) != compacted_revision
+            let obsolete_revision = self.state.update_local_state(|state| {
+                state.history.evict(self.resident_bytes_max);
+                state.history.obsolete_revision()
+            });
+            if std::mem::replace(&mut pruned_revision, obsolete_revision) != obsolete_revision
                 && let Err(error) = self.remove_tombstones().await
             {
                 failure.send_replace(Some(format!("failed to remove tombstones: {error}")));
@@ -297,7 +271,7 @@ impl GarbageCollector {
         let obsolete = blocking(move || {
             let deletions = history.deletions.keys();
             let obsolete =
-                deletions.filter(|(_, revision)| *revision <= history.compacted_revision);
+                deletions.filter(|(_, revision)| *revision <= history.obsolete_revision());
             obsolete.cloned().collect::<Vec<_>>()
         });
         for chunk in obsolete.await?.chunks(TOMBSTONES_PER_LOCK) {
@@ -332,7 +306,13 @@ impl GarbageCollector {
                 let log = &view.history.log;
                 log.plan_collection(revision, low_free_bytes, || view.stored_values())
             });
-            let plan = plan.await.map_err(io::Error::other)?;
+            let plan = match plan.await.map_err(io::Error::other)? {
+                Ok(plan) => plan,
+                Err(error) => {
+                    tracing::warn!(%error, "failed to find the garbage in value files; will retry");
+                    return Ok(false);
+                }
+            };
             if plan.is_empty() {
                 return Ok(true);
             }
@@ -382,7 +362,7 @@ impl GarbageCollector {
             log.check_rewrite(rewrite, output.as_ref(), revision, view.stored_values())
         };
         if let Err(error) = checked {
-            tracing::error!(%error, "refusing to delete value files that are in use; report this bug");
+            tracing::error!(%error, "refusing to delete value files that may be in use");
             file.inspect(|file| file.mark_obsolete());
             return Ok(false);
         }
@@ -423,26 +403,16 @@ mod tests {
     }
 
     #[test]
-    fn history_is_limited_by_its_memory() {
-        let key = "k".repeat(1000);
-        let churn = |_| [put(&key, &[7; 1000]), Op::delete(&key)];
-        let mut history = state_after((0..10).flat_map(churn)).history;
-        assert_eq!(size_limit(&history, 320), u64::MAX);
-        assert_eq!(size_limit(&history, 319), history.bytes() / 2);
-        assert_eq!(deletion_limit(10, history.tombstone_bytes, 5000), 4);
-        assert_eq!(deletion_limit(10, history.tombstone_bytes, u64::MAX), DELETIONS_MAX);
-        for id in history.deletions.clone().keys() {
-            history.remove_deletion(id);
+    fn limit_follows_the_disk_and_a_hold_raises_it() {
+        const GIB: u64 = 1 << 30;
+        for (configured, space, expected, expected_if_held) in
+            [(None, 48, 12, 36), (None, 0, 1, 1), (Some(2), 48, 2, 36), (Some(40), 48, 40, 40)]
+        {
+            let bytes_max = configured.map(|it| it * GIB);
+            let limits = HistoryLimits { retention: Duration::MAX, bytes_max };
+            let found = [false, true].map(|is_held| limits.bytes_max(space * GIB, is_held) / GIB);
+            assert_eq!(found, [expected, expected_if_held]);
         }
-        assert_eq!(history.tombstone_bytes, 0);
-    }
-
-    #[test]
-    fn bulk_delete_is_kept_while_it_fits() {
-        let puts = ["a", "b", "p1", "p2", "p3", "p4"].map(|key| put(key, b"v"));
-        let deletes = [Op::delete("a"), Op::DeletePrefix { prefix: "p".into() }, Op::delete("b")];
-        let history = state_after(puts.into_iter().chain(deletes)).history;
-        assert_eq!([6, 5, 4].map(|max| revision_by_deletions(&history, max)), [0, 7, 8]);
     }
 
     #[test]
@@ -450,26 +420,11 @@ mod tests {
         let mut state = state_after((0..300).map(|n| put(&format!("p{n:016000}"), b"v")));
         let before = state.clone();
         apply_next(&mut state, Op::DeletePrefix { prefix: "p".into() });
-        let history = &state.history;
-        for (bytes_max, quota, is_kept) in
-            [(7 << 20, 64 << 20, true), (4 << 20, 64 << 20, false), (7 << 20, 32 << 20, false)]
-        {
-            let limits = HistoryLimits { retention: UNDO_RETENTION_MIN, bytes_max };
-            assert_eq!(retains_deletion(&before, &KeyRange::prefix("p"), limits, quota), is_kept);
-            let max = deletion_limit(300, history.tombstone_bytes, history_allowance_bytes(quota));
-            let oldest =
-                revision_by_size(history, bytes_max).max(revision_by_deletions(history, max));
-            assert_eq!(oldest <= before.revision(), is_kept);
+        for (bytes_max, is_kept) in [(7 << 20, true), (4 << 20, false)] {
+            let limits =
+                HistoryLimits { retention: UNDO_RETENTION_MIN, bytes_max: Some(bytes_max) };
+            assert_eq!(retains_deletion(&before, &KeyRange::prefix("p"), limits, 0), is_kept);
+            assert_eq!(revision_by_size(&state.history, bytes_max) <= before.revision(), is_kept);
         }
-    }
-
-    #[test]
-    fn compaction_by_deletions_keeps_half_of_the_limit() {
-        let put_and_delete = |_| [put("k", b"v"), Op::delete("k")];
-        let mut history = state_after((0..10).flat_map(put_and_delete)).history;
-        assert_eq!(revision_by_deletions(&history, 10), 0);
-        assert_eq!(revision_by_deletions(&history, 8), 10);
-        history.compacted_revision = 12;
-        assert_eq!(revision_by_deletions(&history, 4), 0);
     }
 }

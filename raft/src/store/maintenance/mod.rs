@@ -1,5 +1,5 @@
 //! Background tasks of a healthy store: checkpoints, the purge of the log, the compaction of the
-//! history, the expiry of keys, index builds and the cluster clock.
+//! history, the expiry of keys, index builds, the cluster clock and the wall time.
 
 pub(crate) mod application;
 pub(crate) mod catch_up;
@@ -10,3 +10,4 @@ pub(crate) mod index_builder;
 pub(crate) mod key_expiry;
 pub(crate) mod purge_log;
 pub(crate) mod staleness;
+pub(crate) mod wall_time;

@@ -17,7 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::fs::{self, remove_if_exists};
-use hearthdb_state::mvcc::changes::ChangeReader;
+use hearthdb_state::mvcc::changes::{ChangeReader, recreate_lists};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::event::EventId;
 use hearthdb_state::state::prefetch::Prefetch;
@@ -28,7 +28,7 @@ use hearthdb_state::threads::blocking::blocking;
 use hearthdb_state::value_log::collection::Rewrite;
 use hearthdb_state::value_log::replicas::both_failed;
 use hearthdb_state::value_log::segment::OpenFile;
-use hearthdb_state::value_log::{Deletion, Segment, ValueRef};
+use hearthdb_state::value_log::{Segment, ValueRef};
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::spare::{SpareFiles, ValueSearch};
 use parking_lot::Mutex;
@@ -297,8 +297,9 @@ impl Repairer {
             return false;
         }
         let open_file = &mut OpenFile::default();
-        let replaced = log.replaced_values(revision).map(|(_, value)| value);
-        let unreadable = view.stored_values().chain(replaced).filter(|value| {
+        let replaced = log.replaced_values(revision, u64::MAX).map(|it| it.map(|(_, value)| value));
+        let unreadable = view.stored_values().map(Ok).chain(replaced).filter(|value| {
+            let Ok(value) = value else { return true };
             let segment = log.segment_at(value.address);
             segment.is_none_or(|segment| segment.read_value_uncached(*value, open_file).is_err())
         });
@@ -366,18 +367,8 @@ impl Repairer {
         if 2 * bytes > self.collector.disk.free_bytes() {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let addresses = view.history.log.addresses_of(segment);
-        segment.copy_with_patches(patches, may_discard, || {
-            let deletions = view.history.deletions.iter();
-            let deletions = deletions.filter(|(_, it)| addresses.contains(&it.address));
-            let deletions = deletions.map(|((key, revision), tombstone)| Deletion {
-                key: key.clone(),
-                created_revision: tombstone.created_revision,
-                revision: *revision,
-                address: tombstone.address,
-            });
-            deletions.collect()
-        })
+        let lists = |is_evicted| recreate_lists(&view.history, segment, is_evicted);
+        segment.copy_with_patches(patches, may_discard, lists)
     }
 
     /// Updates the lost keys, and logs those that were not known.
@@ -447,7 +438,9 @@ pub(super) fn live_values(view: &State, revision: u64, segment: &Segment) -> Vec
         let owner = Owner::Key(key.clone());
         Some(LiveValue { value, owner })
     });
-    let replaced = view.history.log.replaced_values(revision);
+    // A file whose index is unreadable has become suspect. Until it is repaired, the values that it
+    // lists are only copied, and a read still detects their damage.
+    let replaced = view.history.log.replaced_values(revision, addresses.end).flatten();
     let replaced = replaced.filter(|(_, value)| is_inside(value));
     let replaced =
         replaced.map(|(revision, value)| LiveValue { value, owner: Owner::Revision(revision) });

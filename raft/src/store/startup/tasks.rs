@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use hearthdb_state::state::memory::history_allowance_bytes;
 use hearthdb_state::threads::blocking::BlockingPool;
 use hearthdb_state::value_log::replicas::ReplicaCall;
 use hearthdb_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
@@ -23,7 +24,7 @@ use crate::store::maintenance::application::ApplicationMonitor;
 use crate::store::maintenance::history::{self, GarbageCollector, HistoryLimits};
 use crate::store::maintenance::index_builder::IndexBuilder;
 use crate::store::maintenance::{
-    catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness,
+    catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness, wall_time,
 };
 use crate::store::options::StoreOptions;
 use crate::store::repair::superseded::ClusterPrecedence;
@@ -225,13 +226,16 @@ impl RaftStore {
         let state = self.state.clone();
         let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
         let repairs = self.repair_metrics.clone();
+        let clock = Arc::clone(&self.clock);
         self.admin_dispatcher.register_store_handler(Box::new(move |topic, request| {
             let report = repairs.report();
+            let clock_offset_ms = clock.wall_offset_ms();
             let (detector, state, reads) = (Arc::clone(&detector), state.clone(), reads.clone());
             Box::pin(async move {
                 match &*topic {
                     replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
                     replicas::REPORT_TOPIC => replicas::encode_report(report),
+                    wall_time::TOPIC => wall_time::encode_offset(clock_offset_ms),
                     VERIFY_TOPIC => {
                         let verified = reads.run(move || verify_values(&state.view())).await;
                         verified.map(|()| Bytes::new()).map_err(|error| error.to_string())
@@ -273,6 +277,8 @@ impl RaftStore {
             checkpoints: Arc::clone(&self.checkpoints),
             watches: Arc::clone(&self.watches),
             disk: Arc::clone(&self.disk),
+            // The other half is for the deletions until the next eviction.
+            resident_bytes_max: history_allowance_bytes(self.options.memory_bytes_max) / 2,
         });
         self.spawn(
             Arc::clone(&collector)

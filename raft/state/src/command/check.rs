@@ -14,7 +14,7 @@ use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
+use crate::command::level::{LEVEL_10, LEVEL_11, LEVEL_OLDEST, index_level};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
     IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
@@ -154,6 +154,7 @@ impl OpV1<'_> {
             | Self::CreateLogin { .. } => LEVEL_OLDEST,
             Self::Txn(txn) => txn.required_level(),
             Self::SetApplication { .. } => LEVEL_10,
+            Self::HoldHistory { .. } | Self::SetWallClock { .. } => LEVEL_11,
             Self::CreateIndex { name }
             | Self::DropIndex { name }
             | Self::AdvanceIndex { name, .. } => index_level(name),
@@ -226,6 +227,10 @@ impl Op {
                 Accounts::decode(data).map(drop).map_err(invalid)
             }
             Self::SetApplication { name, .. } => check_max("name", name.len(), KEY_BYTES_MAX),
+            Self::HoldHistory { ttl_ms: 0..=TTL_MS_MAX } | Self::SetWallClock { .. } => Ok(()),
+            Self::HoldHistory { ttl_ms } => {
+                Err(InvalidCommand::new("ttl", format!("{ttl_ms} ms; the limit is {TTL_MS_MAX}")))
+            }
             Self::CreateIndex { name } | Self::DropIndex { name } => parse_index(name).map(drop),
             Self::AdvanceIndex { name, step } => match step {
                 IndexStep::Backfill(backfill) => backfill.check(&parse_index(name)?),

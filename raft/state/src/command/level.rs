@@ -19,7 +19,8 @@ pub const LEVEL_9: u16 = 9;
 /// ranges, puts in transactions that keep the expiry, indexes, and sequenced idempotency keys.
 pub const LEVEL_10: u16 = 10;
 
-/// Adds indexes with casts, and lets the record of a job pass on a full store.
+/// Adds indexes with casts, holds of the history and the record of the wall time, and lets the record
+/// of a job pass on a full store.
 pub const LEVEL_11: u16 = 11;
 
 /// The oldest level at which this build serves, which is that of the previous release. A log may

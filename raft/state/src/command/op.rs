@@ -289,6 +289,19 @@ pub enum Op {
         /// The work to apply.
         step: IndexStep,
     },
+    /// Suspends the automatic compaction by age, or resumes it. Does not advance the store's revision.
+    HoldHistory {
+        /// The time from now on for which the hold lasts, up to [`TTL_MS_MAX`]. 0 ends it.
+        ttl_ms: u64,
+    },
+    /// Records the wall time; see [`WallClock`](crate::state::wall_clock::WallClock). Does not advance
+    /// the store's revision. Only the leader submits this operation.
+    SetWallClock {
+        /// The wall time minus the cluster clock.
+        offset_ms: i64,
+        /// The cluster clock up to which the clocks had the previous offset, if they have jumped.
+        jumped_after_ms: Option<u64>,
+    },
 }
 
 /// When a key is removed after an [`Op::Put`].
@@ -401,6 +414,8 @@ impl Op {
             | Self::DropIndex { .. }
             | Self::AdvanceIndex { .. }
             | Self::SetApplication { .. }
+            | Self::HoldHistory { .. }
+            | Self::SetWallClock { .. }
             | Self::Compact { .. } => Vec::new(),
         }
     }

@@ -162,6 +162,13 @@ pub(super) enum OpV1<'a> {
         name: &'a str,
         step: IndexStep,
     },
+    HoldHistory {
+        ttl_ms: u64,
+    },
+    SetWallClock {
+        offset_ms: i64,
+        jumped_after_ms: Option<u64>,
+    },
 }
 
 impl<'a> From<&'a Op> for OpV1<'a> {
@@ -208,6 +215,10 @@ impl<'a> From<&'a Op> for OpV1<'a> {
             Op::RevokeToken { name_or_id } => Self::RevokeToken { name_or_id },
             Op::SetApplication { name, previous } => {
                 Self::SetApplication { name, previous: previous.as_deref() }
+            }
+            &Op::HoldHistory { ttl_ms } => Self::HoldHistory { ttl_ms },
+            &Op::SetWallClock { offset_ms, jumped_after_ms } => {
+                Self::SetWallClock { offset_ms, jumped_after_ms }
             }
             Op::CreateIndex { name } => Self::CreateIndex { name },
             Op::DropIndex { name } => Self::DropIndex { name },
@@ -311,6 +322,10 @@ impl<'a> OpV1<'a> {
             }
             Self::SetApplication { name, previous } => {
                 Op::SetApplication { name: name.to_owned(), previous: previous.map(str::to_owned) }
+            }
+            Self::HoldHistory { ttl_ms } => Op::HoldHistory { ttl_ms },
+            Self::SetWallClock { offset_ms, jumped_after_ms } => {
+                Op::SetWallClock { offset_ms, jumped_after_ms }
             }
             Self::CreateIndex { name } => Op::CreateIndex { name: name.to_owned() },
             Self::DropIndex { name } => Op::DropIndex { name: name.to_owned() },

@@ -6,11 +6,11 @@ use crate::codec;
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::event::{Change, Event, EventId};
-use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1, Removal};
+use crate::state::history::{ChangeV1, History, OutcomeV1, PreviousV1, Removal};
 use crate::state::record::{PinnedRecord, Record, RecordV1, ValueV1};
-use crate::value_log::ValueLog;
 use crate::value_log::reader::{FrameReader, corruption_error};
 use crate::value_log::replicas::ReplicaRequestV1;
+use crate::value_log::{Deletion, Segment, SegmentLists, ValueLog};
 
 /// Maximum number of changes that one call scans for events, which takes a few milliseconds.
 const SCANNED_CHANGES_MAX: usize = 16 * 1024;
@@ -203,8 +203,48 @@ impl<'a> ChangeReader<'a> {
     }
 }
 
+/// Recreates the lists for the damaged index of `segment`, from memory or else from its changes.
+/// Blocks on disk I/O.
+///
+/// # Errors
+/// See [`ChangeReader`].
+pub fn recreate_lists(
+    history: &History,
+    segment: &Segment,
+    is_evicted: bool,
+) -> io::Result<SegmentLists> {
+    let addresses = segment.start()..segment.end();
+    let mut deletions = Vec::new();
+    if !segment.has_changes() {
+        return Ok(SegmentLists::default());
+    }
+    if !is_evicted && history.has_tombstones_after(segment.last_revision() - 1) {
+        let inside = history.deletions.iter().filter(|(_, it)| addresses.contains(&it.address));
+        deletions.extend(inside.map(|(id, tombstone)| tombstone.to_deletion(id)));
+        deletions.sort_unstable_by_key(|deletion| deletion.address);
+        return Ok(SegmentLists { replaced_values: None, deletions });
+    }
+    let mut reader = ChangeReader::new(&history.log);
+    let mut replaced_values = Vec::new();
+    let mut next = addresses.start;
+    while next < addresses.end {
+        let address = next;
+        let change;
+        (change, next) = read_change(&mut reader.frames, address)?;
+        let event = read_event(&mut reader.lookups, &history.log, change)?;
+        let Some(previous) = event.previous else { continue };
+        let revision = event.id.revision();
+        let created_revision = previous.created_revision();
+        replaced_values.extend(previous.stored_value().map(|value| (revision, value)));
+        if !matches!(event.change, Change::Put(_)) && created_revision < revision {
+            deletions.push(Deletion { key: event.key, created_revision, revision, address });
+        }
+    }
+    Ok(SegmentLists { replaced_values: Some(replaced_values), deletions })
+}
+
 /// Converts a change, after reading its previous record if necessary.
-fn read_event(
+pub(super) fn read_event(
     frames: &mut FrameReader<'_>,
     log: &ValueLog,
     change: ChangeV1<'_>,
@@ -238,7 +278,7 @@ pub(super) fn to_event(change: ChangeV1<'_>, log: &ValueLog) -> Event {
 }
 
 /// Reads the change at `address`. Also returns the address of the next change.
-fn read_change<'a>(
+pub(super) fn read_change<'a>(
     frames: &'a mut FrameReader<'_>,
     address: u64,
 ) -> io::Result<(ChangeV1<'a>, u64)> {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::{ChangeReader, unreadable};
 use crate::state::contents::State;
 use crate::state::history::Removal;
@@ -39,8 +39,14 @@ pub fn key_history(
     limit: usize,
 ) -> io::Result<Vec<KeyChange>> {
     let (log, oldest) = (&state.history.log, state.oldest_readable_revision());
-    let deletions =
-        |from, to| state.history.deletions.range((key.clone(), from)..=(key.clone(), to));
+    let mut deletions = Vec::new();
+    // A key that has existed throughout was not deleted, and reading that may take many files.
+    if state.get(key).is_none_or(|record| record.created_revision() > oldest) {
+        let visit = |deletion| deletions.push(deletion);
+        let range = KeyRange::single(key);
+        state.history.visit_deletions(&range, before, oldest + 1..=u64::MAX, visit)?;
+    }
+    deletions.sort_unstable_by_key(|deletion| deletion.revision);
     let (mut reader, mut changes) = (ChangeReader::new(log), Vec::new());
     let mut before = before.min(state.revision() + 1);
     // The created revision and the address of the put that was listed last.
@@ -48,9 +54,11 @@ pub fn key_history(
     while before > oldest && changes.len() < limit {
         let at = before - 1;
         let current = state.get(key);
+        let (earlier, later) =
+            deletions.split_at(deletions.partition_point(|it| it.revision <= at));
         let later_changes = [
             listed,
-            deletions(before, u64::MAX).next().map(|(_, it)| (it.created_revision, it.address)),
+            later.first().map(|it| (it.created_revision, it.address)),
             current.map(|it| (it.created_revision(), it.address)),
         ];
         let later = later_changes.into_iter().flatten().find(|(created, _)| *created <= at);
@@ -64,17 +72,17 @@ pub fn key_history(
             }
             (_, None) => None,
         };
-        let (revision, address, outcome) = match (record, deletions(0, at).next_back()) {
+        let (revision, address, outcome) = match (record, earlier.last()) {
             (Some(record), _) => {
                 listed = Some((record.created_revision(), record.address));
                 let (version, bytes) = (record.version(), record.value_bytes());
                 (record.revision, record.address, KeyOutcome::Put { version, bytes })
             }
-            (None, Some((&(_, revision), tombstone))) if revision > oldest => {
-                let removal = reader.removal_at(tombstone.address).map_err(unreadable)?;
-                (revision, tombstone.address, KeyOutcome::Removed(removal))
+            (None, Some(deletion)) => {
+                let removal = reader.removal_at(deletion.address).map_err(unreadable)?;
+                (deletion.revision, deletion.address, KeyOutcome::Removed(removal))
             }
-            (None, _) => break,
+            (None, None) => break,
         };
         changes.push(KeyChange {
             revision,

@@ -1,8 +1,8 @@
 //! Multi-version reads: keys at a past revision, and the events after a revision.
 //!
-//! **Design.** Memory holds only the current record of each key, and a tombstone for each deletion
-//! since the compacted revision. Both know when the key was created, which is enough to list and
-//! count the keys that existed at any retained revision without I/O ([`range`]).
+//! **Design.** Memory holds only the current record of each key, and a tombstone for each recent
+//! deletion. Both know when the key was created, which is enough to list and count the keys that
+//! existed at a recent revision without I/O ([`range`]). Earlier deletions are in the value files.
 //!
 //! Older records are in the value log ([`crate::state::history`]), where each change points to the
 //! previous change of its key. A read follows this chain back to the requested revision
@@ -20,6 +20,7 @@ pub mod key_history;
 pub(crate) mod prefix_index;
 pub mod range;
 pub mod replica;
+pub mod transactions;
 pub mod values;
 
 #[cfg(test)]

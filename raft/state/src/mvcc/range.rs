@@ -6,7 +6,6 @@
 
 use std::cmp::Ordering;
 use std::io;
-use std::ops::Bound;
 
 use crate::command::key::{Key, KeyRange};
 use crate::command::query::RangeQuery;
@@ -134,6 +133,35 @@ enum Source<'a> {
 
 type Keys<'a> = Box<dyn Iterator<Item = (&'a Key, Source<'a>)> + 'a>;
 
+/// The keys of a state at one of its revisions.
+struct Snapshot<'a> {
+    state: &'a State,
+    revision: u64,
+    /// The keys that have been deleted since, in order, with the addresses of their deletions. `None`
+    /// if the tombstones in memory have them all.
+    deleted: Option<Vec<(Key, u64)>>,
+}
+
+impl<'a> Snapshot<'a> {
+    /// Prepares reads within `range`. Blocks on disk I/O if deletions since `revision` were evicted.
+    fn new(state: &'a State, range: &KeyRange, revision: u64) -> io::Result<Self> {
+        let has_survived = |record: &Record| record.created_revision() <= revision;
+        if state.history.has_tombstones_after(revision)
+            || range.is_single() && state.get(&range.start).is_some_and(has_survived)
+        {
+            return Ok(Self { state, revision, deleted: None });
+        }
+        let mut deleted = Vec::new();
+        state.history.visit_deletions(range, revision, revision + 1..=u64::MAX, |deletion| {
+            if !deletion.key.is_internal() {
+                deleted.push((deletion.key, deletion.address));
+            }
+        })?;
+        deleted.sort_unstable();
+        Ok(Self { state, revision, deleted: Some(deleted) })
+    }
+}
+
 /// Reads one page. The revision must lie between the compacted and the current revision.
 ///
 /// # Errors
@@ -141,8 +169,10 @@ type Keys<'a> = Box<dyn Iterator<Item = (&'a Key, Source<'a>)> + 'a>;
 pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage> {
     let revision = request.revision.unwrap_or(state.revision());
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
-    let (mut keys, rollup) = (page_keys(state, request, revision), request.rollup.as_ref());
-    let count = |range: &KeyRange| count_at(state, range, revision);
+    let needed = if request.count { request.range.clone() } else { request.remaining_range() };
+    let snapshot = Snapshot::new(state, &needed, revision)?;
+    let (mut keys, rollup) = (page_keys(&snapshot, request), request.rollup.as_ref());
+    let count = |range: &KeyRange| count_at(&snapshot, range);
     let mut record_of = record_reader(state, revision);
     let (mut records, mut prefixes, mut bytes) = (Vec::new(), Vec::new(), 0);
     while records.len() + prefixes.len() < request.limit
@@ -175,13 +205,14 @@ pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage>
 }
 
 /// Returns the keys of the entries that follow the request's `after` and `offset`.
-fn page_keys<'a>(state: &'a State, request: &'a RangeRequest, revision: u64) -> Keys<'a> {
+fn page_keys<'a>(snapshot: &'a Snapshot<'_>, request: &'a RangeRequest) -> Keys<'a> {
+    let Snapshot { state, revision, .. } = *snapshot;
     let (rest, &RangeRequest { offset, reverse, .. }) = (request.remaining_range(), request);
-    let keys = |range: &_| keys_at(state, range, revision, reverse, request.rollup.as_ref());
+    let keys = |range: &_| keys_at(snapshot, range, reverse, request.rollup.as_ref());
     if offset == 0 {
         return keys(&rest);
     }
-    let count = count_at(state, &rest, revision);
+    let count = count_at(snapshot, &rest);
     if request.rollup.is_some() || !state.is_unchanged(&rest, revision, count) {
         return Box::new(keys(&rest).skip(usize::try_from(offset).unwrap_or(usize::MAX)));
     }
@@ -199,7 +230,8 @@ pub fn read_query(state: &State, query: &RangeQuery, bytes_max: usize) -> io::Re
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
     let mut selection = Selection::new(query, bytes_max);
     let mut record_of = record_reader(state, revision);
-    let mut keys = keys_at(state, &query.range, revision, selection.is_descending(), None);
+    let snapshot = Snapshot::new(state, &query.range, revision)?;
+    let mut keys = keys_at(&snapshot, &query.range, selection.is_descending(), None);
     while !selection.is_complete()
         && let Some((key, source)) = keys.next()
     {
@@ -217,19 +249,20 @@ pub fn read_query(state: &State, query: &RangeQuery, bytes_max: usize) -> io::Re
         has_more: selection.has_more(),
         records: selection.into_entries().map(pin).collect(),
         prefixes: Vec::new(),
-        count: Some(count_at(state, &query.range, revision)),
+        count: Some(count_at(&snapshot, &query.range)),
     })
 }
 
 /// Counts the keys that [`keys_at`] would return without a rollup.
-fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
+fn count_at(snapshot: &Snapshot<'_>, range: &KeyRange) -> u64 {
+    let Snapshot { state, revision, .. } = *snapshot;
     if range.is_single() {
-        return keys_at(state, range, revision, false, None).count() as u64;
+        return keys_at(snapshot, range, false, None).count() as u64;
     }
     let (created_max, deleted) = if revision == state.revision() {
         (u64::MAX, 0)
     } else {
-        (revision, deleted_keys(state, range, revision, false).count())
+        (revision, deleted_keys(snapshot, range, false).count())
     };
     let surviving = |part| state.keys.count_created(&part, created_max);
     let [low, high] = range.without_internal_keys().map(surviving);
@@ -239,12 +272,10 @@ fn count_at(state: &State, range: &KeyRange, revision: u64) -> u64 {
 /// Returns the sum of the hashes of all keys at `revision`, which must be readable.
 pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
     let mut record_of = record_reader(state, revision);
-    keys_at(state, &KeyRange::all(), revision, false, None).try_fold(
-        0,
-        |sum: u64, (key, source)| {
-            Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms(key)))
-        },
-    )
+    let snapshot = Snapshot::new(state, &KeyRange::all(), revision)?;
+    keys_at(&snapshot, &KeyRange::all(), false, None).try_fold(0, |sum: u64, (key, source)| {
+        Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms(key)))
+    })
 }
 
 /// Returns whether it is certain that no key in `range` changed between revision `after` and the
@@ -255,7 +286,8 @@ pub fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool
         return Ok(false);
     }
     let (mut record_of, mut has_key) = (record_reader(state, revision), false);
-    for (key, source) in keys_at(state, range, revision, false, None) {
+    let snapshot = Snapshot::new(state, range, revision)?;
+    for (key, source) in keys_at(&snapshot, range, false, None) {
         if record_of(key, source)?.revision > after {
             return Ok(false);
         }
@@ -284,7 +316,9 @@ fn record_reader(
 
 /// Returns the record that `key` had at the retained `revision`, without asking other members.
 pub(super) fn local_record(state: &State, key: &Key, revision: u64) -> io::Result<Option<Record>> {
-    match keys_at(state, &KeyRange::single(key), revision, false, None).next() {
+    let range = KeyRange::single(key);
+    let snapshot = Snapshot::new(state, &range, revision)?;
+    match keys_at(&snapshot, &range, false, None).next() {
         None => Ok(None),
         Some((_, Source::Current(record))) => Ok(Some(record.clone())),
         Some((_, Source::History(address))) => {
@@ -298,12 +332,12 @@ pub(super) fn local_record(state: &State, key: &Key, revision: u64) -> io::Resul
 /// Returns the keys in `range` that existed at `revision`, without the internal ones. With a
 /// `rollup`, returns only one key of each common prefix.
 fn keys_at<'a>(
-    state: &'a State,
+    snapshot: &'a Snapshot<'_>,
     range: &KeyRange,
-    revision: u64,
     reverse: bool,
     rollup: Option<&'a Rollup>,
 ) -> Keys<'a> {
+    let Snapshot { state, revision, .. } = *snapshot;
     // Each sequence seeks by itself. Restarting both at every common prefix would rescan the
     // entries that the other one has already filtered out.
     let surviving = one_key_per_prefix(range, reverse, rollup, move |range| {
@@ -313,7 +347,7 @@ fn keys_at<'a>(
         return surviving;
     }
     let deleted = one_key_per_prefix(range, reverse, rollup, move |range| {
-        deleted_keys(state, range, revision, reverse)
+        deleted_keys(snapshot, range, reverse)
     });
     let name = move |key: &'a Key| rollup.and_then(|r| r.common_prefix(key)).unwrap_or(key);
     let (mut surviving, mut deleted) = (surviving.peekable(), deleted.peekable());
@@ -357,15 +391,17 @@ fn surviving_keys<'a>(
 }
 
 /// Returns the keys in `range` that existed at `revision` and have been deleted since.
-fn deleted_keys<'a>(state: &'a State, range: &KeyRange, revision: u64, reverse: bool) -> Keys<'a> {
-    let deletions = |range: KeyRange| {
-        let (start, end) = range.bounds();
-        let first = |bound: Bound<Key>| bound.map(|key| (key, 0));
-        state.history.deletions.range((first(start), first(end)))
-    };
-    let [low, high] = range.without_internal_keys();
-    let deleted = deletions(low)
-        .chain(deletions(high))
+fn deleted_keys<'a>(snapshot: &'a Snapshot<'_>, range: &KeyRange, reverse: bool) -> Keys<'a> {
+    let Snapshot { state, revision, .. } = *snapshot;
+    if let Some(deleted) = &snapshot.deleted {
+        let rest = &deleted[deleted.partition_point(|(key, _)| *key < range.start)..];
+        let inside = &rest[..rest.partition_point(|(key, _)| range.contains(key))];
+        let sources = inside.iter().map(|(key, address)| (key, Source::History(*address)));
+        return ordered(sources, reverse);
+    }
+    let [low, high] = range.without_internal_keys().map(|part| state.history.tombstones(&part));
+    let deleted = low
+        .chain(high)
         .filter(move |((_, deleted_at), tombstone)| {
             (tombstone.created_revision..*deleted_at).contains(&revision)
         })

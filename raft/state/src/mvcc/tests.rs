@@ -406,6 +406,7 @@ fn history_matches_model() {
     let (rng, disk) = (&mut StdRng::seed_from_u64(seed()), Disk::new());
     let (mut state, mut checkpoint) = (State::default(), Checkpoint::default());
     let (mut model, mut views, mut rewrites) = (Model::default(), Vec::new(), 0);
+    let mut evictions = 0;
     model.revisions.push(BTreeMap::new());
     for _ in 0..4000 {
         let (op, before) = (random_op(rng, &state), EventId::end_of(state.revision()));
@@ -450,7 +451,16 @@ fn history_matches_model() {
                 model.truncate(state.revision());
                 views.clear();
             }
-            17..100 => {
+            17..20 => {
+                state.history.evict(0);
+                let tombstones = state.history.deletions.clone();
+                let obsolete_revision = state.history.obsolete_revision();
+                for id in tombstones.keys().filter(|(_, revision)| *revision <= obsolete_revision) {
+                    state.history.remove_deletion(id);
+                    evictions += u64::from(id.1 > state.compacted_revision());
+                }
+            }
+            20..100 => {
                 let view = views.choose(rng).filter(|_| rng.random());
                 model.check_pages(rng, view.unwrap_or(&state));
                 model.check_events(rng, view.unwrap_or(&state));
@@ -461,6 +471,7 @@ fn history_matches_model() {
         }
     }
     assert!(rewrites > 0, "no garbage was collected");
+    assert!(evictions > 0, "no tombstone was evicted");
     drop(views);
     assert_eq!(disk.file_count(), state.history.log.files().len());
 }

@@ -25,6 +25,11 @@ use crate::value_log::timeline::Timeline;
 
 /// The internal key that holds the [deletion summary](crate::state::deletion_summary).
 pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
+/// The internal key that holds the end of a [hold](State::history_hold_ms): the cluster clock, in eight
+/// little-endian bytes.
+pub(super) const HOLD_KEY: &str = "\u{0}hearth/hold";
+/// The internal key that holds [`State::wall_clock`].
+pub const WALL_CLOCK_KEY: &str = "\u{0}hearth/wall-clock";
 /// The internal key that holds [`State::application`].
 pub const APPLICATION_KEY: &str = "\u{0}hearth/application";
 /// The prefix of the internal keys that hold login tokens, by user.
@@ -111,6 +116,17 @@ impl State {
         self.compacted_revision().max(self.history.log.lost_revision())
     }
 
+    /// Returns for how much longer the history is held, if it is at the cluster clock `now_ms`.
+    pub fn history_hold_ms(&self, now_ms: u64) -> Option<u64> {
+        let deadline_ms = u64::from_le_bytes(*self.get(HOLD_KEY)?.inline_value()?.first_chunk()?);
+        deadline_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0)
+    }
+
+    /// Returns whether the leader made the last compaction, instead of a client or a restore.
+    pub fn is_compacted_automatically(&self) -> bool {
+        self.get(SUMMARY_KEY).is_some()
+    }
+
     /// Returns the times of the readable revisions.
     pub fn timeline(&self) -> Timeline<'_> {
         self.history.log.timeline(self.oldest_readable_revision()..=self.revision, self.clock_ms)
@@ -136,14 +152,18 @@ impl State {
 
     /// Returns the number of keys, sessions, lock entries and tokens.
     pub fn key_count(&self) -> u64 {
-        let has_summary = self.get(SUMMARY_KEY).is_some();
         let has_accounts = self.policy.accounts.revision > 0;
         let logins = self.keys.count_created(&KeyRange::prefix(LOGIN_PREFIX), u64::MAX);
         (self.keys.len() - logins - self.indexes.iter().len()) as u64
             - self.once_count()
-            - u64::from(has_summary)
             - u64::from(has_accounts)
-            - u64::from(self.application().is_some())
+            - self.record_count()
+    }
+
+    /// Returns the number of internal keys in which the cluster keeps facts about itself.
+    pub fn record_count(&self) -> u64 {
+        let records = [SUMMARY_KEY, HOLD_KEY, WALL_CLOCK_KEY, APPLICATION_KEY];
+        records.iter().filter(|key| self.get(key).is_some()).count() as u64
     }
 
     /// Returns the log index of the last applied entry, or 0 if there is none.

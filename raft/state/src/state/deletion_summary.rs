@@ -8,6 +8,8 @@
 //! The leader computes the summary and replicates it with the compaction. Any other compaction
 //! invalidates it. A migration can end with a summary of its own, see [`Op::keep_watches`].
 
+use std::io;
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -39,20 +41,21 @@ impl DeletionSummaryV1 {
         Ok(stored.filter(|it| it.through == through).unwrap_or(empty))
     }
 
-    /// Returns the encoded summary for a compaction of `state` to `revision`. Scans all tombstones.
-    pub fn encode_through(state: &State, revision: u64) -> Result<Bytes, CodecError> {
+    /// Returns the encoded summary for a compaction of `state` to `revision`. Blocks on disk I/O.
+    pub fn encode_through(state: &State, revision: u64) -> io::Result<Bytes> {
         let mut summary = Self { through: revision, ..Self::of(state)? };
         let discarded = state.compacted_revision() + 1..=revision;
-        for (key, deleted_at) in state.history.deletions.keys() {
-            if discarded.contains(deleted_at) && !key.is_internal() {
+        state.history.visit_deletions(&KeyRange::all(), u64::MAX, discarded, |deletion| {
+            let key = &deletion.key;
+            if !key.is_internal() {
                 let prefix = key.get(..BOUND_BYTES_MAX);
                 let range = prefix.map_or_else(|| KeyRange::single(key), KeyRange::prefix);
-                summary.ranges.push((range, *deleted_at));
+                summary.ranges.push((range, deletion.revision));
             }
             if summary.ranges.len() == 16 * RANGES_MAX {
                 summary.merge_ranges();
             }
-        }
+        })?;
         summary.merge_ranges();
         Ok(codec::encode_v2("deletions", &summary)?.into())
     }

@@ -9,12 +9,13 @@
 
 use std::borrow::Cow;
 use std::io;
+use std::ops::{Bound, RangeInclusive};
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
 use crate::state::indexes::writes::IndexedRows;
 use crate::state::memory;
@@ -44,8 +45,10 @@ pub struct History {
     /// The revision of the last import that this process applied, or 0. No watcher may pass it.
     pub(crate) imported_revision: u64,
     pub log: ValueLog,
-    /// The keys that were deleted, by key and revision of the deletion. Entries up to the compacted
-    /// revision are obsolete, and are removed in the background.
+    /// The revision up to which deletions are read from the value log. See [`History::evict`].
+    evicted_revision: u64,
+    /// The keys that were deleted, by key and revision of the deletion. Entries up to
+    /// [`History::obsolete_revision`] may be missing, and are removed in the background.
     pub deletions: OrdMap<(Key, u64), Tombstone>,
     /// Estimated memory of `deletions`, in bytes.
     pub tombstone_bytes: u64,
@@ -59,29 +62,17 @@ pub struct Tombstone {
     pub address: u64,
 }
 
-/// Upper bounds on what the deletion of some keys adds to the history.
-#[derive(Debug, Default)]
-pub struct DeletionCost {
-    pub keys: usize,
-    /// The size of the changes in the value log.
-    pub log_bytes: u64,
-    pub tombstone_bytes: u64,
-    /// The memory that lists the stored values of the keys.
-    pub replaced_list_bytes: u64,
+impl Tombstone {
+    pub(crate) fn to_deletion(self, (key, revision): &(Key, u64)) -> Deletion {
+        let Self { created_revision, address } = self;
+        Deletion { key: key.clone(), created_revision, revision: *revision, address }
+    }
 }
 
-impl DeletionCost {
-    /// Adds the deletion of `key`.
-    pub fn add(&mut self, key: &Key, record: &Record) {
-        let value_bytes = record.inline_value().map_or(size_of::<ValueRef>(), <[u8]>::len);
-        let text_bytes = key.len() + record.content_type.len();
-        self.keys += 1;
-        self.log_bytes += (REMOVAL_OVERHEAD_BYTES + text_bytes + value_bytes) as u64;
-        self.tombstone_bytes += memory::tombstone_bytes(key);
-        if record.stored_value().is_some() {
-            self.replaced_list_bytes += size_of::<(u64, ValueRef)>() as u64;
-        }
-    }
+/// Returns an upper bound on the size of the change that deletes `key`, in bytes.
+pub fn deletion_log_bytes(key: &Key, record: &Record) -> u64 {
+    let value_bytes = record.inline_value().map_or(size_of::<ValueRef>(), <[u8]>::len);
+    (REMOVAL_OVERHEAD_BYTES + key.len() + record.content_type.len() + value_bytes) as u64
 }
 
 impl History {
@@ -89,6 +80,7 @@ impl History {
         let mut history = Self {
             compacted_revision,
             imported_revision: 0,
+            evicted_revision: log.evicted_revision(),
             log,
             deletions: OrdMap::new(),
             tombstone_bytes: 0,
@@ -105,6 +97,64 @@ impl History {
         if self.deletions.insert(id, tombstone).is_none() {
             self.tombstone_bytes += bytes;
         }
+    }
+
+    /// Leaves the oldest deletions and replaced values to the disk, until the others take at most
+    /// `bytes_max` of memory. Their tombstones are then obsolete.
+    pub fn evict(&mut self, bytes_max: u64) {
+        self.evicted_revision = self.evicted_revision.max(self.log.evict(bytes_max));
+    }
+
+    /// Returns the revision up to which tombstones are not needed.
+    pub fn obsolete_revision(&self) -> u64 {
+        self.compacted_revision.max(self.evicted_revision)
+    }
+
+    /// Returns whether memory has the tombstones of all deletions after `revision`.
+    pub(crate) fn has_tombstones_after(&self, revision: u64) -> bool {
+        revision >= self.evicted_revision
+    }
+
+    /// Returns the tombstones of the keys in `range`, including obsolete ones.
+    pub(crate) fn tombstones(
+        &self,
+        range: &KeyRange,
+    ) -> impl DoubleEndedIterator<Item = (&(Key, u64), &Tombstone)> + use<'_> {
+        let (start, end) = range.bounds();
+        let first = |bound: Bound<Key>| bound.map(|key| (key, 0));
+        self.deletions.range((first(start), first(end)))
+    }
+
+    /// Passes `visit` each deletion at one of `revisions` of a key in `range` that was created by
+    /// `created_revision`, in no order. `revisions` must not be compacted. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the index of a value file is unreadable. The file is then suspect.
+    pub(crate) fn visit_deletions(
+        &self,
+        range: &KeyRange,
+        created_revision: u64,
+        revisions: RangeInclusive<u64>,
+        mut visit: impl FnMut(Deletion),
+    ) -> io::Result<()> {
+        let evicted = *revisions.start()..=self.evicted_revision;
+        let segments = self.log.segments().iter();
+        for segment in segments.filter(|segment| evicted.contains(&segment.last_revision())) {
+            let deletions = segment.read_deletions(range, created_revision)?.into_iter();
+            deletions.filter(|it| revisions.contains(&it.revision)).for_each(&mut visit);
+            if segment.last_revision() >= *revisions.end() {
+                break;
+            }
+        }
+        for (id, tombstone) in self.tombstones(range) {
+            if id.1 > self.evicted_revision
+                && revisions.contains(&id.1)
+                && tombstone.created_revision <= created_revision
+            {
+                visit(tombstone.to_deletion(id));
+            }
+        }
+        Ok(())
     }
 
     /// Removes the tombstone of a key and revision, if there is one.

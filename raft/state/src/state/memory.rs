@@ -26,8 +26,8 @@ const SESSION_ENTRY_BYTES: u64 = 224;
 /// Size of the reference counts of an `Arc`.
 const ARC_HEADER_BYTES: usize = 16;
 
-/// Returns the memory that tombstones may take in addition to a quota of `memory_bytes_max`. Above
-/// it, the leader compacts the history. Without it, deleting a key would not make room for another.
+/// Returns the memory that tombstones may take in addition to a quota of `memory_bytes_max`. Older ones
+/// are read from disk. Without it, deleting a key would not make room for another.
 pub fn history_allowance_bytes(memory_bytes_max: u64) -> u64 {
     (memory_bytes_max / 8).max(4 << 20)
 }

@@ -157,6 +157,8 @@ pub(super) fn internal_value_bytes(op: &Op, state: Option<&State>) -> Option<usi
         | Op::SetAccounts(_)
         | Op::CreateLogin { .. }
         | Op::SetApplication { .. }
+        | Op::HoldHistory { .. }
+        | Op::SetWallClock { .. }
         | Op::CreateIndex { .. }
         | Op::DropIndex { .. }
         // The leader admits a build as a whole.

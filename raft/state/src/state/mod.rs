@@ -60,6 +60,7 @@ pub mod txn_budget;
 mod txn_path;
 mod usage;
 pub mod value_reads;
+pub mod wall_clock;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -59,10 +59,19 @@ impl State {
         }
     }
 
-    /// Returns the keys that the current revision deleted, unless it is compacted.
-    pub fn last_deleted_keys(&self) -> impl Iterator<Item = &Key> {
-        let deleted = self.history.deletions.keys().filter(|(_, at)| *at == self.revision);
-        deleted.map(|(key, _)| key).filter(|key| !key.is_internal() && self.get(key).is_none())
+    /// Returns the keys that the current revision deleted, in order, unless it is compacted. Blocks on
+    /// disk I/O.
+    ///
+    /// # Errors
+    /// Fails if the history is unreadable.
+    pub fn last_deleted_keys(&self) -> io::Result<Vec<Key>> {
+        let mut keys = Vec::new();
+        let revisions = self.revision.max(self.compacted_revision() + 1)..=self.revision;
+        let visit = |deletion: crate::value_log::Deletion| keys.push(deletion.key);
+        self.history.visit_deletions(&KeyRange::all(), u64::MAX, revisions, visit)?;
+        keys.retain(|key| !key.is_internal() && self.get(key).is_none());
+        keys.sort_unstable();
+        Ok(keys)
     }
 
     /// Returns the current values that are in the value log.

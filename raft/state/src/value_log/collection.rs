@@ -43,26 +43,30 @@ impl ValueLog {
     /// Plans the next rewrites. `compacted_revision` must be that of a durable checkpoint, and
     /// `current_values` must return the stored values of all keys as of this log. `low_free_bytes`
     /// is the free disk space if it is low. Segments are then merged only up to half of it.
+    ///
+    /// # Errors
+    /// Fails if the index of a file is unreadable. A later attempt succeeds once that is repaired.
     pub fn plan_collection<I: Iterator<Item = ValueRef>>(
         &self,
         compacted_revision: u64,
         low_free_bytes: Option<u64>,
         current_values: impl Fn() -> I,
-    ) -> Vec<Rewrite> {
+    ) -> io::Result<Vec<Rewrite>> {
         let is_cold = |segment: &&Arc<Segment>| {
             segment.is_finished() && segment.last_revision() <= compacted_revision
         };
         let cold = &self.segments[..self.segments.iter().take_while(is_cold).count()];
-        if cold.is_empty() {
-            return Vec::new();
-        }
+        let Some(last) = cold.last() else {
+            return Ok(Vec::new());
+        };
+        let replaced = self.values_replaced_after(compacted_revision, last.end())?;
         for segment in cold {
             segment.forget_replaced_values(compacted_revision);
         }
         let ranges: Vec<_> = cold.iter().map(|s| s.start()..s.end()).collect();
         // A value that release 0.2.0 deleted by mistake may be in no segment.
         let live_values = || {
-            let live = current_values().chain(self.values_replaced_after(compacted_revision));
+            let live = current_values().chain(replaced.iter().copied());
             live.filter_map(|value| {
                 let index = ranges.partition_point(|range| range.end <= value.address);
                 let is_inside = ranges.get(index)?.contains(&value.address);
@@ -85,11 +89,7 @@ impl ValueLog {
                 }
             }
         }
-        rewrites
-    }
-
-    pub(super) fn values_replaced_after(&self, revision: u64) -> impl Iterator<Item = ValueRef> {
-        self.replaced_values(revision).map(|(_, value)| value)
+        Ok(rewrites)
     }
 
     /// Confirms that the inputs of `rewrite` can be deleted: with its `output` in their place, the
@@ -116,7 +116,11 @@ impl ValueLog {
         {
             return refuse(format!("revision {revision} is still retained"));
         }
-        let mut live = current_values.chain(self.values_replaced_after(compacted_revision));
+        // Values in a file that is only repaired need not be listed, which its damage may prevent.
+        let is_copy = |input: &Arc<Segment>| output.is_some_and(|it| it.has_addresses_of(input));
+        let dropped = rewrite.inputs.iter().filter(|input| !is_copy(input));
+        let end = dropped.map(|input| input.end()).max().unwrap_or(0);
+        let mut live = current_values.chain(self.values_replaced_after(compacted_revision, end)?);
         match live.find(|value| !after.holds(*value) && self.holds(*value)) {
             Some(lost) => refuse(format!("the value at address {} is live", lost.address)),
             None => Ok(()),

@@ -61,14 +61,15 @@ pub(super) struct SegmentIndex {
     /// The last change. Without `marks`, the changes up to this one are [lost](super::rebuild).
     pub(super) last_change: Option<Mark>,
     /// The stored values that the changes replaced, each with the revision of its replacement. Such
-    /// a value is garbage once that revision is compacted.
+    /// a value is garbage once that revision is compacted. Kept in memory only until the segment is
+    /// [evicted](super::eviction).
     pub(super) replaced_values: Vec<(u64, ValueRef)>,
     /// The deletions. Kept in memory only until the file is finished.
     pub(super) deletions: Vec<Deletion>,
 }
 
 /// The start of a run of consecutive addresses in a file.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Extent {
     pub(super) address: u64,
     pub(super) offset: u64,
@@ -97,6 +98,22 @@ pub struct Deletion {
     pub address: u64,
 }
 
+/// Returns the approximate memory of the tombstone of `key`.
+fn deletion_bytes(key: &[u8]) -> u64 {
+    140 + key.len() as u64
+}
+
+/// The memory of an entry in a list of replaced values.
+const REPLACED_VALUE_BYTES: u64 = size_of::<(u64, ValueRef)>() as u64;
+
+/// The lists in the index of a segment, for a caller that has to recreate them.
+#[derive(Debug, Default)]
+pub struct SegmentLists {
+    /// `None` if the segment still has this list in memory.
+    pub replaced_values: Option<Vec<(u64, ValueRef)>>,
+    pub deletions: Vec<Deletion>,
+}
+
 /// The facts about an appended change that the index records.
 pub struct ChangeSummary<'a> {
     pub key: &'a Key,
@@ -111,6 +128,12 @@ pub struct ChangeSummary<'a> {
 }
 
 impl ChangeSummary<'_> {
+    /// Returns the memory that the change adds to the lists of its segment.
+    pub(super) fn list_bytes(&self) -> u64 {
+        self.ends_lifetime_from.map_or(0, |_| deletion_bytes(self.key))
+            + self.replaced_value.map_or(0, |_| REPLACED_VALUE_BYTES)
+    }
+
     pub(crate) fn deletion(&self) -> Option<Deletion> {
         self.ends_lifetime_from.map(|created_revision| Deletion {
             key: self.key.clone(),
@@ -122,6 +145,12 @@ impl ChangeSummary<'_> {
 }
 
 impl SegmentIndex {
+    /// Returns the sum of [`ChangeSummary::list_bytes`].
+    pub(super) fn list_bytes(&self) -> u64 {
+        let deletions = self.deletions.iter().map(|deletion| deletion_bytes(&deletion.key));
+        deletions.sum::<u64>() + REPLACED_VALUE_BYTES * self.replaced_values.len() as u64
+    }
+
     pub(super) fn add(&mut self, change: &ChangeSummary<'_>, clock_ms: u64) {
         let mark = Mark {
             revision: change.revision,

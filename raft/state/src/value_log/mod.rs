@@ -14,6 +14,8 @@
 //! values of old segments into a file that maps their original addresses to new offsets. It
 //! therefore never touches the index, and does not race with writes.
 //!
+//! The memory of the log does not grow with its deletions and overwrites ([`eviction`]).
+//!
 //! **Damage.** A read that fails twice marks its file as *suspect*, and the caller turns to the
 //! other members ([`replicas`]). A background task verifies suspect files and replaces the damaged
 //! ones ([`repair`]). Files that cannot even be opened at startup are [`rebuild`]'s concern.
@@ -31,6 +33,7 @@ pub mod batch;
 pub mod builder;
 pub mod collection;
 pub mod directory;
+mod eviction;
 pub(crate) mod file;
 pub mod index;
 pub(crate) mod reader;
@@ -49,9 +52,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 pub use crate::value_log::directory::{ValueDirectory, parse_file_number};
+use crate::value_log::eviction::SEGMENT_LIST_BYTES_MAX;
 pub use crate::value_log::file::{ValueFile, ValueFileV1};
 use crate::value_log::index::{ChangeSummary, Mark};
-pub use crate::value_log::index::{Deletion, ValueRef};
+pub use crate::value_log::index::{Deletion, SegmentLists, ValueRef};
 use crate::value_log::replicas::ReplicaRequestV1;
 pub use crate::value_log::segment::Segment;
 
@@ -73,7 +77,7 @@ pub struct ValueLog {
 
 impl ValueLog {
     /// Opens the log that consists of `files` and ends at address `end`. Also returns the deletions
-    /// after `compacted_revision`. Reads only the index of each file.
+    /// after `compacted_revision` that are not evicted. Reads only the index of each file.
     ///
     /// # Errors
     /// Reports corruption, naming the file, if a file is missing, has the wrong size, or has a
@@ -85,10 +89,11 @@ impl ValueLog {
         end: u64,
         compacted_revision: u64,
     ) -> io::Result<(Self, Vec<Deletion>)> {
-        let (mut segments, mut deletions) = (Vec::<Arc<Segment>>::new(), Vec::new());
+        let mut log = Self { segments: Arc::default(), end, is_open: false };
+        let mut deletions = Vec::<Deletion>::new();
         for descriptor in files {
-            let (file, mut index) = ValueFile::open(directory, descriptor)?;
-            let previous = segments.last().filter(|last| last.end() > index.start);
+            let (file, index) = ValueFile::open(directory, descriptor)?;
+            let previous = log.segments.last().filter(|last| last.end() > index.start);
             // Release 0.2.0 could merge the neighbours of a dead file, and then fail to delete it.
             let last_revision = index.last_change.map_or(0, |mark| mark.revision);
             if last_revision <= compacted_revision
@@ -101,13 +106,13 @@ impl ValueLog {
             if index.end > end || previous.is_some() {
                 return Err(file.corruption_error("its addresses do not match the manifest"));
             }
-            let retained = std::mem::take(&mut index.deletions).into_iter();
-            deletions.extend(retained.filter(|deletion| deletion.revision > compacted_revision));
+            deletions.extend(index.deletions.iter().cloned());
             let segment = Segment::finished(file, index);
             segment.forget_replaced_values(compacted_revision);
-            segments.push(Arc::new(segment));
+            Arc::make_mut(&mut log.segments).push(Arc::new(segment));
+            let obsolete_revision = compacted_revision.max(log.evict(SEGMENT_LIST_BYTES_MAX));
+            deletions.drain(..deletions.partition_point(|it| it.revision <= obsolete_revision));
         }
-        let log = Self { segments: Arc::new(segments), end, is_open: false };
         assert!(log.is_disjoint(), "segments overlap: {:?}", log.segments);
         Ok((log, deletions))
     }
@@ -182,11 +187,10 @@ impl ValueLog {
         segment.start()..next.map_or(self.end, |next| next.start())
     }
 
-    /// Returns the stored values that changes after `revision` replaced, each with the revision of
-    /// that change.
-    pub fn replaced_values(&self, revision: u64) -> impl Iterator<Item = (u64, ValueRef)> {
-        let segments = self.segments.iter();
-        segments.flat_map(move |segment| segment.values_replaced_after(revision))
+    /// Returns the last revision of the evicted segments, or 0.
+    pub(crate) fn evicted_revision(&self) -> u64 {
+        let evicted = self.segments.iter().filter(|segment| segment.is_evicted());
+        evicted.map(|segment| segment.last_revision()).max().unwrap_or(0)
     }
 
     /// Sends `request` to the other members, because a read failed with `local`. Blocks.
@@ -237,7 +241,10 @@ impl ValueLog {
 
     /// Seals the last segment if it is full. Call after the last append of each revision.
     pub(crate) fn finish_revision(&mut self) {
-        if self.end - self.open_segment_start() >= segment_bytes() {
+        let list_bytes = self.segments.last().map_or(0, |segment| segment.list_bytes());
+        if self.end - self.open_segment_start() >= segment_bytes()
+            || list_bytes >= SEGMENT_LIST_BYTES_MAX
+        {
             self.seal();
         }
     }
@@ -303,7 +310,11 @@ impl ValueLog {
         if !garbage.contains(&true) {
             return Self::default();
         }
-        let live_values = || current_values().chain(self.values_replaced_after(compacted_revision));
+        // The file is repaired meanwhile, and writing too much is safe.
+        let Ok(replaced) = self.values_replaced_after(compacted_revision, u64::MAX) else {
+            return Self::default();
+        };
+        let live_values = || current_values().chain(replaced.iter().copied());
         for value in live_values() {
             let next = (self.segments).partition_point(|it| it.start() <= value.address);
             if let Some(index) = next.checked_sub(1) {

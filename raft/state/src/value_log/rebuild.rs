@@ -29,8 +29,10 @@ impl ValueLog {
     ) -> io::Result<Vec<ValueFileV1>> {
         let mut intact = self.clone();
         Arc::make_mut(&mut intact.segments).retain(|it| it.file().is_some_and(|f| !f.is_suspect()));
-        let live = current_values.chain(self.values_replaced_after(compacted_revision));
-        let mut missing: Vec<_> = live.filter(|value| !intact.holds(*value)).collect();
+        let replaced = self.replaced_values(compacted_revision, u64::MAX);
+        let live = current_values.map(Ok).chain(replaced.map(|it| it.map(|(_, value)| value)));
+        let missing = live.filter(|value| !value.as_ref().is_ok_and(|it| intact.holds(*it)));
+        let mut missing = missing.collect::<io::Result<Vec<_>>>()?;
         missing.sort_unstable();
         missing.dedup();
         let bytes = missing.iter().map(|value| u64::from(value.bytes));

@@ -11,9 +11,8 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 
 use crate::value_log::file::{DATA_OFFSET, FileWriter};
-use crate::value_log::index::SegmentIndex;
 use crate::value_log::segment::block_bytes;
-use crate::value_log::{Deletion, Segment};
+use crate::value_log::{Segment, SegmentLists};
 
 /// The unit in which unreadable bytes are given up: one page.
 const PAGE_BYTES: usize = 4096;
@@ -22,8 +21,9 @@ impl Segment {
     /// Writes a durable copy of this finished segment, with `patches` at their addresses. Blocks on
     /// disk I/O.
     ///
-    /// Bytes that cannot be read become zeros if `may_discard` accepts the error. `deletions` is
-    /// called if the index on disk is damaged, because they are not kept in memory.
+    /// Bytes that cannot be read become zeros if `may_discard` accepts the error. `lists` is called if
+    /// the index on disk is damaged, and is told whether the segment is evicted. If `may_discard`
+    /// accepts its error, the changes of the segment count as [lost](super::rebuild).
     ///
     /// # Errors
     /// Returns any file system error. The copy is then deleted.
@@ -31,12 +31,21 @@ impl Segment {
         &self,
         patches: &BTreeMap<u64, Bytes>,
         may_discard: impl Fn(&io::Error) -> bool,
-        deletions: impl FnOnce() -> Vec<Deletion>,
+        lists: impl FnOnce(bool) -> io::Result<SegmentLists>,
     ) -> io::Result<Arc<Self>> {
         let input = self.file().ok_or(io::ErrorKind::NotFound)?;
-        let mut index = input
-            .read_index()
-            .unwrap_or_else(|_| SegmentIndex { deletions: deletions(), ..self.index() });
+        let index = input.read_index().or_else(|_| {
+            let (mut index, is_evicted) = self.index();
+            match lists(is_evicted) {
+                Ok(SegmentLists { replaced_values, deletions }) => {
+                    index.replaced_values = replaced_values.unwrap_or(index.replaced_values);
+                    index.deletions = deletions;
+                }
+                Err(error) if may_discard(&error) => index.marks.clear(),
+                Err(error) => return Err(error),
+            }
+            Ok(index)
+        })?;
         let offset_of = |(address, value): (&u64, _)| Some((index.offset_of(*address)?, value));
         let patches: Vec<(u64, &Bytes)> = patches.iter().filter_map(offset_of).collect();
         let mut writer = FileWriter::new(&input.directory);
@@ -55,7 +64,6 @@ impl Segment {
         writer.finish(&index)?;
         input.directory.sync()?;
         writer.handle.is_obsolete.store(false, Ordering::SeqCst);
-        index.deletions = Vec::new();
         Ok(Arc::new(Self::finished(writer.handle, index)))
     }
 }

@@ -11,11 +11,13 @@ use std::{fmt, io};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use crate::command::key::KeyRange;
 use crate::storage_error::corruption;
 use crate::value_log::directory::ValueDirectory;
+use crate::value_log::eviction::ListSummary;
 use crate::value_log::file::{DATA_OFFSET, FileWriter, SCAN_READS_MIN, ValueFile};
 use crate::value_log::index::{
-    ChangeSummary, Extent, MARK_INTERVAL_MS, Mark, SegmentIndex, ValueRef,
+    ChangeSummary, Deletion, Extent, MARK_INTERVAL_MS, Mark, SegmentIndex, ValueRef,
 };
 
 /// Size of the blocks in which appended bytes are buffered and written.
@@ -45,6 +47,10 @@ struct Contents {
     blocks: VecDeque<Bytes>,
     open_block: Vec<u8>,
     is_sealed: bool,
+    /// The memory of the replaced values and of the tombstones, unless `is_evicted`.
+    list_bytes: u64,
+    is_evicted: bool,
+    summary: ListSummary,
 }
 
 impl Contents {
@@ -90,8 +96,15 @@ impl Segment {
 
     /// Creates the segment of a finished file.
     pub(super) fn finished(file: Arc<ValueFile>, index: SegmentIndex) -> Self {
-        let contents =
-            Contents { written: index.end, index, is_sealed: true, ..Contents::default() };
+        let mut contents = Contents {
+            written: index.end,
+            list_bytes: index.list_bytes(),
+            summary: ListSummary::of(&index),
+            index,
+            is_sealed: true,
+            ..Contents::default()
+        };
+        contents.index.deletions = Vec::new();
         Self { file: file.into(), ..Self::with_contents(contents) }
     }
 
@@ -110,7 +123,7 @@ impl Segment {
         self.start
     }
 
-    pub(super) fn end(&self) -> u64 {
+    pub(crate) fn end(&self) -> u64 {
         self.contents.read().index.end
     }
 
@@ -118,6 +131,15 @@ impl Segment {
     pub fn holds(&self, value: ValueRef) -> bool {
         let run = self.contents.read().index.run_at(value.address);
         run.is_some_and(|(run, _)| value.address + u64::from(value.bytes) <= run.end)
+    }
+
+    /// Returns whether both segments have exactly the same addresses.
+    pub(super) fn has_addresses_of(&self, other: &Self) -> bool {
+        let layout = |segment: &Self| {
+            let index = &segment.contents.read().index;
+            (index.end, index.extents.clone())
+        };
+        layout(self) == layout(other)
     }
 
     /// Returns whether `addresses` lie in a gap between two of the segment's values.
@@ -134,8 +156,10 @@ impl Segment {
         self.file().is_some_and(|file| file.is_finished())
     }
 
-    pub(super) fn index(&self) -> SegmentIndex {
-        self.contents.read().index.clone()
+    /// Returns the part of the index that is in memory, and whether the segment is evicted.
+    pub(super) fn index(&self) -> (SegmentIndex, bool) {
+        let contents = self.contents.read();
+        (contents.index.clone(), contents.is_evicted)
     }
 
     /// Returns the number of bytes that are only in memory.
@@ -145,7 +169,7 @@ impl Segment {
     }
 
     /// Returns the revision of the last change, or 0 if the segment holds only values.
-    pub(super) fn last_revision(&self) -> u64 {
+    pub fn last_revision(&self) -> u64 {
         let last_change = self.contents.read().index.last_change;
         last_change.map_or(0, |mark| mark.revision)
     }
@@ -172,6 +196,11 @@ impl Segment {
         })
     }
 
+    /// Returns whether the segment consists of changes, instead of only values.
+    pub(crate) fn has_changes(&self) -> bool {
+        self.first_clock_ms().is_some()
+    }
+
     /// Returns the time of the first change, unless the segment holds only values.
     pub(super) fn first_clock_ms(&self) -> Option<u64> {
         self.contents.read().index.marks.first().map(|mark| mark.clock_ms)
@@ -191,18 +220,54 @@ impl Segment {
         })
     }
 
-    /// Returns the stored values that changes after `revision` replaced, and when.
-    pub(super) fn values_replaced_after(&self, revision: u64) -> Vec<(u64, ValueRef)> {
-        let replaced = &self.contents.read().index.replaced_values;
-        let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
-        replaced[first..].to_vec()
+    pub(super) fn list_bytes(&self) -> u64 {
+        self.contents.read().list_bytes
     }
 
-    /// Returns the memory that lists the result of [`Segment::values_replaced_after`], in bytes.
-    pub fn replaced_list_bytes(&self, revision: u64) -> u64 {
-        let replaced = &self.contents.read().index.replaced_values;
-        let first = replaced.partition_point(|(replaced_at, _)| *replaced_at <= revision);
-        size_of_val(&replaced[first..]) as u64
+    pub(super) fn is_evicted(&self) -> bool {
+        self.contents.read().is_evicted
+    }
+
+    /// Frees the list of replaced values. The segment must be finished.
+    pub(super) fn evict(&self) {
+        let mut contents = self.contents.write();
+        contents.is_evicted = true;
+        contents.index.replaced_values = Vec::new();
+    }
+
+    /// Returns the stored values below the address `end` that the changes replaced, and when. Blocks
+    /// on disk I/O if the segment is evicted.
+    pub(super) fn replaced_values(&self, end: u64) -> io::Result<Vec<(u64, ValueRef)>> {
+        let contents = self.contents.read();
+        let mut values = contents.index.replaced_values.clone();
+        let is_on_disk = contents.is_evicted && contents.summary.has_replaced_value_before(end);
+        drop(contents);
+        if is_on_disk {
+            values = self.read_index()?.replaced_values;
+        }
+        values.retain(|(_, value)| value.address < end);
+        Ok(values)
+    }
+
+    /// Reads the deletions of the keys in `range` that were created by `created_revision`. The segment
+    /// must be finished. Blocks on disk I/O.
+    pub(crate) fn read_deletions(
+        &self,
+        range: &KeyRange,
+        created_revision: u64,
+    ) -> io::Result<Vec<Deletion>> {
+        if !self.contents.read().summary.may_have_deletion(range, created_revision) {
+            return Ok(Vec::new());
+        }
+        let mut deletions = self.read_index()?.deletions;
+        deletions.retain(|it| it.created_revision <= created_revision && range.contains(&it.key));
+        Ok(deletions)
+    }
+
+    /// Reads the index with one retry. A failure marks the file as suspect.
+    fn read_index(&self) -> io::Result<SegmentIndex> {
+        let file = self.file().ok_or(io::ErrorKind::NotFound)?;
+        file.read_index().or_else(|_| file.read_index()).map_err(|error| file.report_damage(error))
     }
 
     /// Frees the list of replaced values if a durable checkpoint has compacted all of its entries.
@@ -241,7 +306,10 @@ impl Segment {
                 contents.open_block.extend_from_slice(bytes);
             }
         }
-        changes.for_each(|change| contents.index.add(&change, clock_ms));
+        for change in changes {
+            contents.list_bytes += change.list_bytes();
+            contents.index.add(&change, clock_ms);
+        }
     }
 
     pub(super) fn seal(&self) {
@@ -293,6 +361,9 @@ impl Segment {
             contents.written += block.len() as u64;
         }
         if is_sealed {
+            // A finished segment may be evicted at once, and then needs its summary.
+            let summary = ListSummary::of(&self.contents.read().index);
+            self.contents.write().summary = summary;
             writer.finish(&self.contents.read().index)?;
             self.contents.write().index.deletions = Vec::new();
             *slot = None;

@@ -12,6 +12,7 @@ use crate::codec;
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::mvcc::changes::ChangeReader;
+use crate::mvcc::changes::recreate_lists;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::storage_error::is_corruption;
@@ -96,7 +97,7 @@ fn detects_every_bit_flip() {
     let expected = read_small_file(&log).unwrap();
     assert_eq!(expected.1, [&b"1"[..], &STORED_VALUE, b"2"]);
     log.files()[0].verify(|| ()).unwrap();
-    let (_, stored) = log.replaced_values(0).next().unwrap();
+    let (_, stored) = log.replaced_values(0, u64::MAX).next().unwrap().unwrap();
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
     for bit in 0..8 * original.len() {
         let (mut bytes, offset) = (original.clone(), bit as u64 / 8);
@@ -178,13 +179,13 @@ fn copy_restores_patched_values_and_the_index() {
     let mut state = state_after(ops.into_iter().chain([put("k", &value)]));
     disk.persist(&mut state);
     let (log, path) = (&state.history.log, disk.directory.path(1));
-    let (original, files) = (fs::read(&path).unwrap(), descriptors(log));
-    let (_, deletions) = ValueLog::open(&disk.directory, &files, log.end(), 0).unwrap();
+    let original = fs::read(&path).unwrap();
     let address = state.get("k").unwrap().stored_value().unwrap().address;
     let patches = [(address, Bytes::from(value))].into();
     let copy = |may_discard: bool| {
-        let copy =
-            log.segments()[0].copy_with_patches(&patches, |_| may_discard, || deletions.clone());
+        let segment = &log.segments()[0];
+        let lists = |is_evicted| recreate_lists(&state.history, segment, is_evicted);
+        let copy = segment.copy_with_patches(&patches, |_| may_discard, lists);
         copy.map(|copy| fs::read(copy.file().unwrap().path()).unwrap())
     };
     let mut damaged = original.clone();
@@ -337,7 +338,7 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
     }
     let revision = compact_all(&disk, &mut state);
     let values = || state.stored_values();
-    let plan = state.history.log.plan_collection(revision, Some(20_000), values);
+    let plan = state.history.log.plan_collection(revision, Some(20_000), values).unwrap();
     assert_eq!(plan[0].live_bytes(), 5000);
 }
 
@@ -413,7 +414,7 @@ fn check_refuses_a_plan_that_misses_live_data() {
     let (state, revision) = dead_file_between_live_ones(&disk);
     let log = &state.history.log;
     for (planned_revision, reason) in [(revision, "is live"), (revision + 1, "still retained")] {
-        let plan = log.plan_collection(planned_revision, None, std::iter::empty);
+        let plan = log.plan_collection(planned_revision, None, std::iter::empty).unwrap();
         let checked = log.check_rewrite(&plan[0], None, revision, state.stored_values());
         assert!(checked.unwrap_err().to_string().contains(reason));
     }
@@ -571,4 +572,35 @@ async fn writer_waits_for_the_disk_when_its_buffer_is_full() {
             log.persist(&disk.directory, 0).unwrap_err();
         }
     }
+}
+
+#[test]
+fn damaged_index_of_an_evicted_file_is_recreated_from_its_changes() {
+    let disk = Disk::new();
+    let churn = |n| [put(&format!("k/{n}"), &STORED_VALUE), Op::delete(format!("k/{n}"))];
+    let mut state = state_after((0..20).flat_map(churn));
+    disk.persist(&mut state);
+    state.history.evict(0);
+    assert_eq!(state.history.obsolete_revision(), state.revision());
+    let (log, path) = (&state.history.log, disk.directory.path(1));
+    let replaced = || log.replaced_values(0, u64::MAX).collect::<io::Result<Vec<_>>>();
+    assert_eq!(replaced().unwrap().len(), 20);
+    let segment = &log.segments()[0];
+    let copy = |may_discard: bool| {
+        let lists = |is_evicted| recreate_lists(&state.history, segment, is_evicted);
+        segment.copy_with_patches(&BTreeMap::new(), |_| may_discard, lists)
+    };
+    let original = fs::read(&path).unwrap();
+    let mut damaged = original.clone();
+    damaged[original.len() - 1] ^= 1;
+    fs::write(&path, &damaged).unwrap();
+    assert_corrupt(replaced());
+    assert!(has_suspect_file(log));
+    assert!(fs::read(copy(false).unwrap().file().unwrap().path()).unwrap() == original);
+
+    // Without the changes, the history up to the file's end is lost instead of incomplete.
+    damaged[12] ^= 1;
+    fs::write(&path, &damaged).unwrap();
+    assert_corrupt(copy(false));
+    assert_eq!(copy(true).unwrap().lost_revision(), Some(state.revision()));
 }

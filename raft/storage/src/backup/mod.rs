@@ -80,6 +80,9 @@ pub struct BackupHeader {
     pub term: u64,
     /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
     pub clock_ms: u64,
+    /// The wall time at that moment, in the same unit. Releases before 0.6.0 omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub time_ms: Option<u64>,
     /// Number of keys.
     pub keys: u64,
     /// Number of age lists.
@@ -96,6 +99,18 @@ pub struct BackupHeader {
     /// The first of those keys, as many as fit in the header.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub omitted: Vec<String>,
+}
+
+impl BackupHeader {
+    /// Returns the time of the backup, in milliseconds since the Unix epoch.
+    pub fn taken_ms(&self) -> u64 {
+        self.time_ms.unwrap_or(self.clock_ms)
+    }
+
+    /// Returns what to add to a deadline in the backup to get its wall time, in milliseconds.
+    pub fn clock_offset_ms(&self) -> i64 {
+        self.taken_ms().checked_signed_diff(self.clock_ms).unwrap_or(0)
+    }
 }
 
 fn is_zero(count: &u64) -> bool {
@@ -192,9 +207,10 @@ impl Backup {
             revision: view.revision(),
             term: view.last_applied.map_or(0, |id| LogIdV1::from(id).term),
             clock_ms,
+            time_ms: None,
             keys: (view.keys.len() - view.count_prefix(INDEX_PREFIX)) as u64
                 - view.once_count()
-                - u64::from(view.application().is_some()),
+                - view.record_count(),
             names: view.ages.len() as u64,
             answers: view.cached_responses.len() as u64,
             data_bytes: view.data_bytes,

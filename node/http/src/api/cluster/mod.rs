@@ -140,6 +140,7 @@ fn to_member_json(
             Some("quarantined") => MemberState::Quarantined,
             Some(_) => MemberState::Shutdown,
         },
+        clock_skew_ms: status.clock_skew_ms,
         peer: status.member.peer,
         http: report.map(|report| report.http.clone()),
         version: report.map(|report| report.version.clone()),

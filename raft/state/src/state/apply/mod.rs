@@ -10,7 +10,7 @@ use crate::command::level::{LEVEL_9, LEVEL_10};
 use crate::command::op::{CACHED_READ_BYTES_MAX, Op, Precondition};
 use crate::command::reply::{Rejection, Reply, SessionError};
 use crate::state::ages::AgeList;
-use crate::state::contents::{APPLICATION_KEY, SUMMARY_KEY, State};
+use crate::state::contents::{APPLICATION_KEY, HOLD_KEY, SUMMARY_KEY, State};
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::LockRequest;
 use crate::state::txn_budget::TxnBudget;
@@ -251,6 +251,15 @@ impl State {
                 self.create_login(&user, password_id, &data)
             }
             Op::Compact { revision, deletions } => self.compact(revision, &deletions),
+            Op::HoldHistory { ttl_ms } => {
+                let deadline = (ttl_ms > 0).then(|| (self.clock_ms + ttl_ms).to_le_bytes());
+                self.set_internal(HOLD_KEY.into(), deadline.as_ref().map(|it| &it[..]));
+                Reply::Compacted { revision: self.compacted_revision() }
+            }
+            Op::SetWallClock { offset_ms, jumped_after_ms } => {
+                self.set_wall_clock(offset_ms, jumped_after_ms);
+                Reply::Written { created: false }
+            }
         }
     }
 

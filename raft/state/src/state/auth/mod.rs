@@ -140,6 +140,7 @@ impl State {
                 | Op::EndSession { expired: true, .. }
                 | Op::CancelWait { .. }
                 | Op::SetApplication { .. }
+                | Op::SetWallClock { .. }
                 | Op::AdvanceIndex { .. }
                 | Op::Compact { .. } => Ok(()),
                 _ => Err(Rejection::AccessChanged),

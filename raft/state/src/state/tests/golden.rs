@@ -161,6 +161,8 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("drop index", Op::DropIndex { name: "a:by:b".into() }),
         ("backfill index", advance(IndexStep::Backfill(backfill))),
         ("fail index", advance(IndexStep::Fail("e".into()))),
+        ("hold history", Op::HoldHistory { ttl_ms: 258 }),
+        ("set wall clock", Op::SetWallClock { offset_ms: -258, jumped_after_ms: Some(259) }),
         ("strip index", advance(IndexStep::Strip)),
         (
             "txn with unchanged index",
@@ -225,7 +227,7 @@ fn golden_bytes_on_disk() {
             Op::AcquireLock { .. } | Op::ReleaseLock { .. } | Op::CancelWait { .. } => {}
             Op::Add { .. } | Op::CreateToken { .. } | Op::RevokeToken { .. } => {}
             Op::Expire { .. } | Op::HashCheck | Op::SetAccounts(_) | Op::CreateLogin { .. } => {}
-            Op::SetApplication { .. } => {}
+            Op::SetApplication { .. } | Op::HoldHistory { .. } | Op::SetWallClock { .. } => {}
             Op::CreateIndex { .. } | Op::DropIndex { .. } | Op::AdvanceIndex { .. } => {}
         }
         add_case(&format!("command {name}"), plain(&op).with_clock(258).bytes().to_vec());
