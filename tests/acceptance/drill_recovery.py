@@ -129,35 +129,30 @@ def deleted_prefix(drill):
         drill.call("DELETE", "/v1/kv?prefix=orders/")
         drill.put("orders/1", "created again")
         with drill.writer("orders/"):
-            found = drill.follow("Find the time", key="orders/0")
-            row = re.search(r"^ *(\d+) .* delete", found, re.M)
-            ensure(row, f"the history has no delete: {found}")
+            found = drill.follow("Find the mistake", prefix="orders/", since="10m")
+            row = re.search(r"^ *(\d+) .* delete +orders/0 ", found, re.M)
+            ensure(row, f"the changes have no delete: {found}")
             ensure(re.search(rf"audit.*revision\W+{row[1]}\b", found), f"no audit line: {found}")
-            drill.follow("Undo a delete", prefix="orders/", revision=row[1])
+            undo = {"prefix": "orders/", "revision": row[1]}
+            drill.follow("Undo a delete", fails_with="orders/1: written again", **undo)
+            drill.follow("Undo a delete", 1, **undo)
     shell("docker compose exec n2 sh -c 'grep -q orders/0 /backups/*revert*'")
     drill.passed("a deleted prefix is back")
 
 
 def bad_release(drill):
-    def quiet_moment():
-        # A time is only certain to include the changes up to a second before it.
-        time.sleep(1.1)
-        moment = now().isoformat()
-        time.sleep(0.01)
-        return moment
-
     drill.fill("prices/")
     with drill.writer("visits/"):
-        start = quiet_moment()
         for number in range(20, 40):
             drill.call("PUT", f"/v1/kv/prices/{number}", "bad")
-        drill.call("DELETE", "/v1/kv/prices/0")
-        end = quiet_moment()
-        for number in 1, 20, 39:
-            drill.put(f"prices/{number}", "a later update")
+        drill.put("prices/1", "a later update")
         with drill.writer("prices/"):
-            drill.follow("Undo a bad release", prefix="prices/", start=start, end=end)
-    drill.passed("a bad release is undone")
+            found = drill.follow("Find the mistake", prefix="prices/", since="10m")
+            bad = [int(it) for it in re.findall(r"^ *(\d+) .* prices/\d+ .*bad\s*$", found, re.M)]
+            ensure_equal("the bad transactions", 20, len(bad))
+            period = {"start": str(bad[0] - 1), "end": str(bad[-1])}
+            drill.follow("Undo a bad release", prefix="prices/", **period)
+    drill.passed("a bad release is found and undone")
 
 
 def crashing_release(drill):

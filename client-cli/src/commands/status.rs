@@ -93,6 +93,14 @@ impl Status {
                 let free = format_size(free);
                 output.line(&format!("{heading}{free} is less than storage.disk_free_min"))?;
             }
+            if let Some(skew_ms) = member.clock_skew_ms {
+                let heading =
+                    output.paint(Colour::Yellow, &format!("THE CLOCK OF {name} IS WRONG: "));
+                let side = if skew_ms > 0 { "ahead of" } else { "behind" };
+                let skew = format_whole_seconds(skew_ms.unsigned_abs());
+                output
+                    .line(&format!("{heading}it is {skew} {side} the other members. Check NTP"))?;
+            }
             if let Some(count) = member.repairs {
                 let files = format!("{count} damaged file{}", plural(count));
                 output.line(&format!("{name} has repaired {files}. Check its disk"))?;
@@ -135,12 +143,21 @@ impl Status {
         }
         if let Some(history) = &cluster.history {
             let time = history.oldest_time.as_ref().map(|time| format!("{time}, "));
+            let hold = history.hold_ms.map(|ms| format!("; held for {}", format_whole_seconds(ms)));
             output.line(&escape_control_chars(&format!(
-                "history: back to {}revision {}; retention {}",
+                "history: back to {}revision {}; retention {}{}",
                 time.unwrap_or_default(),
                 history.oldest_revision,
-                format_ms(history.retention_ms)
+                format_ms(history.retention_ms),
+                hold.unwrap_or_default()
             )))?;
+            if let Some(shortfall) = history.shortfall_ms.map(format_whole_seconds) {
+                let heading = output.paint(Colour::Yellow, "THE HISTORY IS SHORT: ");
+                output.line(&format!(
+                    "{heading}it lacks {shortfall} of its retention. Add disk space, or raise \
+                     history.bytes_max"
+                ))?;
+            }
         }
         if let Some(backup) = &cluster.backup {
             print_backup(backup, output)?;
@@ -230,6 +247,10 @@ fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Fa
 
 fn format_ms(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string()
+}
+
+fn format_whole_seconds(ms: u64) -> String {
+    format_ms(ms.saturating_add(500) / 1000 * 1000)
 }
 
 fn print_jobs(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {

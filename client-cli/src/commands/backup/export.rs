@@ -6,6 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use hearth_client::backup::Header;
 
 use super::items::{Item, SESSION_EXPIRY_MIN, read_items};
+use super::list::BeforeArgs;
 use super::summary::{format_taken, omitted_lines};
 use crate::commands::age::export::{HEADER_ROW, row};
 use crate::commands::kv::export_format::{Begin, End, Entry, Line};
@@ -27,6 +28,8 @@ pub struct Export {
     /// backup, if all are from one cluster
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
+    #[command(flatten)]
+    before: BeforeArgs,
     /// Export the keys that begin with this, for `hearth kv import`. '' selects all keys
     #[arg(long, group = "selection")]
     pub prefix: Option<String>,
@@ -38,9 +41,10 @@ pub struct Export {
 impl Export {
     /// Prints the selection, and a summary on stderr.
     pub async fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
+        let file = self.before.resolve(self.file, output).await?;
         let (header, count) = match self.age {
-            Some(name) => export_ages(&self.file, &name, output).await?,
-            None => export_keys(&self.file, &self.prefix.unwrap_or_default(), output).await?,
+            Some(name) => export_ages(&file, &name, output).await?,
+            None => export_keys(&file, &self.prefix.unwrap_or_default(), output).await?,
         };
         output.flush()?;
         let (taken, revision) = (format_taken(&header), header.revision);
@@ -56,9 +60,11 @@ async fn export_keys(
     output: &mut Output<'_>,
 ) -> Result<(Header, String), Failure> {
     let (mut keys, mut session_keys, mut binary_key) = (0, 0, None);
+    let mut offset_ms = 0;
     let header = read_items(file, |item| {
         match item {
-            Item::Header { revision } => {
+            Item::Header { revision, clock_offset_ms } => {
+                offset_ms = clock_offset_ms;
                 output.json(&Line { begin_export: Some(Begin { revision }), ..Line::default() })?;
             }
             Item::Key { key, .. } if !key.starts_with(prefix.as_bytes()) => {}
@@ -70,6 +76,7 @@ async fn export_keys(
                     return Ok(());
                 };
                 keys += 1;
+                let expiry = expiry.map(|clock_ms| clock_ms.saturating_add_signed(offset_ms));
                 output.json(&Line::new(Entry {
                     key: key.to_owned(),
                     value: value.to_vec(),

@@ -21,7 +21,7 @@ use crate::support::program::ProgramArgs;
     after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
         a backup. An etcd snapshot is checked by --program, and fails if a restore would refuse it.\n\
         With -o json: \
-        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"keys\",\"names\",\
+        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"time_ms\",\"keys\",\"names\",\
         \"answers\",\"data_bytes\",\"state_hash\"}."
 )]
 pub struct Inspect {

@@ -30,9 +30,9 @@ pub(super) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
 
 /// A part of a backup.
 pub(crate) enum Item<'a> {
-    /// The first item.
-    Header { revision: u64 },
-    /// A key that clients can read. The expiry is in milliseconds since the Unix epoch.
+    /// The first item. See [`Header::clock_offset_ms`].
+    Header { revision: u64, clock_offset_ms: i64 },
+    /// A key that clients can read. The expiry is a reading of the cluster clock, in milliseconds.
     Key {
         key: &'a [u8],
         revision: u64,
@@ -117,7 +117,10 @@ impl ItemDecoder {
                 self.consumed += rest.len() - frames.len();
                 self.stage = Stage::Frames;
                 let header = serde_json::from_slice::<Header>(header);
-                header.map(|it| Item::Header { revision: it.revision }).ok()
+                header.ok().map(|it| Item::Header {
+                    revision: it.revision,
+                    clock_offset_ms: it.clock_offset_ms(),
+                })
             }
             Stage::Frames => {
                 let length = u32::from_le_bytes(*rest.first_chunk()?) as usize;

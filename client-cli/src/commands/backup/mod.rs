@@ -1,4 +1,4 @@
-//! `hearth backup`: saves, inspects and restores backups of the entire store.
+//! `hearth backup`: saves, lists, inspects and restores backups of the entire store.
 
 use std::path::Path;
 
@@ -11,6 +11,7 @@ use crate::support::output::Output;
 pub mod export;
 pub mod inspect;
 pub(super) mod items;
+pub mod list;
 pub mod restore;
 pub mod save;
 pub(super) mod summary;
@@ -20,6 +21,8 @@ pub(super) mod summary;
 pub enum Backup {
     /// Write a backup of the running cluster to a file, S3 or stdout
     Save(save::Save),
+    /// List the backups in a directory or S3 prefix
+    List(list::List),
     /// Verify a backup and print a summary of its contents
     Inspect(inspect::Inspect),
     /// Print the keys under a prefix, or an age list, from a backup
@@ -39,7 +42,8 @@ impl Backup {
             Self::Save(command) => command.run(&connection.client(output)?, output).await,
             Self::Inspect(command) => command.run(output).await,
             Self::Export(command) => command.run(output).await,
-            Self::Restore(command) => Err(command.run()),
+            Self::List(command) => command.run(output).await,
+            Self::Restore(command) => command.run(output).await,
         }
     }
 }

@@ -2,7 +2,9 @@
 
 use std::path::PathBuf;
 
+use super::list::BeforeArgs;
 use crate::support::failure::Failure;
+use crate::support::output::Output;
 use crate::support::program::ProgramArgs;
 
 /// Creates a local data directory for a new single-node cluster. Other nodes can join once
@@ -15,6 +17,8 @@ pub struct Restore {
     /// backup, if all are from one cluster. A file may also be an etcd snapshot
     #[arg(value_name = "BACKUP")]
     pub file: PathBuf,
+    #[command(flatten)]
+    before: BeforeArgs,
     /// Data directory of the new node. Must be empty or not exist yet
     #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -24,6 +28,9 @@ pub struct Restore {
     /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     pub keep_tokens: bool,
+    /// Pause all queues, so that a copy of production runs no jobs
+    #[arg(long)]
+    pub pause_queues: bool,
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     pub trust_clock: bool,
@@ -40,9 +47,11 @@ pub struct Restore {
 
 impl Restore {
     /// Replaces this process with the server program. Returns only on failure.
-    pub fn run(self) -> Failure {
+    pub async fn run(self, output: &mut Output<'_>) -> Result<(), Failure> {
         let Self {
             file,
+            before,
+            pause_queues,
             data_dir,
             name,
             keep_tokens,
@@ -51,17 +60,19 @@ impl Restore {
             skip_hash_check,
             program,
         } = self;
+        let file = before.resolve(file, output).await?;
         let flags =
             ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
-        program.exec(
+        Err(program.exec(
             flags
                 .into_iter()
                 .chain(keep_tokens.then(|| "--keep-tokens".into()))
+                .chain(pause_queues.then(|| "--pause-queues".into()))
                 .chain(trust_clock.then(|| "--trust-clock".into()))
                 .chain(keep_revision.then(|| "--keep-revision".into()))
                 .chain(skip_hash_check.then(|| "--skip-hash-check".into()))
                 .chain(["--".into(), file.into()]),
-        )
+        ))
     }
 }

@@ -33,7 +33,7 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
 
 /// Formats the time at which the backup was taken.
 pub(crate) fn format_taken(header: &Header) -> String {
-    let time = UNIX_EPOCH.checked_add(Duration::from_millis(header.clock_ms));
+    let time = UNIX_EPOCH.checked_add(Duration::from_millis(header.taken_ms()));
     time.map_or_else(|| "-".to_owned(), |it| humantime::format_rfc3339_seconds(it).to_string())
 }
 

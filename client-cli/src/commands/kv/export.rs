@@ -79,7 +79,7 @@ impl Export {
 }
 
 /// Converts an item that was received at `now`.
-pub(super) fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
+fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
     if let Some(key) = item.binary_key {
         return Err(Failure::Failed(format!(
             "the export is incomplete: the key \"{}\" is not UTF-8. Use `hearth backup save` to \

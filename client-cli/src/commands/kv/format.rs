@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use chrono::{DateTime, Local};
 use serde::Serialize;
 
 use crate::support::text::{escape_control_chars, format_count, format_size};
@@ -45,6 +46,13 @@ pub(super) fn preview_value(bytes: &[u8]) -> String {
 /// Formats a number of keys, such as `1 key` or `3 keys`.
 pub(super) fn format_key_count(count: u64) -> String {
     format_count(count, "key")
+}
+
+/// Formats an RFC 3339 time in the local time zone.
+pub(super) fn format_local_time(time: Option<&str>, format: &str) -> String {
+    let time = time.unwrap_or("unknown");
+    let local = time.parse::<DateTime<Local>>();
+    local.map_or_else(|_| time.to_owned(), |time| time.format(format).to_string())
 }
 
 /// Converts a duration to milliseconds for JSON output.

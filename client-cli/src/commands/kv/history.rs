@@ -1,10 +1,10 @@
 //! `hearth kv history`
 
-use chrono::{DateTime, Local};
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::history::KeyChange;
 
+use super::format::format_local_time;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_size;
@@ -60,11 +60,9 @@ impl History {
 }
 
 fn row(change: &KeyChange) -> [String; 5] {
-    let time = change.time.as_deref().unwrap_or("unknown");
-    let local = time.parse::<DateTime<Local>>();
     [
         change.revision.to_string(),
-        local.map_or_else(|_| time.to_owned(), |time| time.format("%FT%T%.3f%:z").to_string()),
+        format_local_time(change.time.as_deref(), "%FT%T%.3f%:z"),
         change.event.to_string(),
         change.version.map(|version| version.to_string()).unwrap_or_default(),
         change.bytes.map(format_size).unwrap_or_default(),

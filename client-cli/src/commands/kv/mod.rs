@@ -5,6 +5,7 @@ use hearth_client::client::Client;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+pub mod changes;
 pub mod compact;
 pub mod delete;
 pub mod export;
@@ -12,6 +13,7 @@ pub(super) mod export_format;
 mod format;
 pub mod get;
 pub mod history;
+pub mod hold;
 pub mod import;
 mod input;
 pub mod list;
@@ -44,8 +46,12 @@ pub enum Kv {
     Watch(watch::Watch),
     /// List the versions of a key, with their times
     History(history::History),
-    /// Return the keys with a prefix to their state at an earlier time
+    /// List the transactions of a period, or count them by minute and table
+    Changes(changes::Changes),
+    /// Undo the transactions of a period, or chosen ones
     Revert(revert::Revert),
+    /// Keep the history from being compacted during an incident
+    Hold(hold::Hold),
     /// Discard the history before a revision
     Compact(compact::Compact),
 }
@@ -63,7 +69,9 @@ impl Kv {
             Self::Import(command) => command.run(client, output).await,
             Self::Watch(command) => command.run(client, output).await,
             Self::History(command) => command.run(client, output).await,
+            Self::Changes(command) => command.run(client, output).await,
             Self::Revert(command) => command.run(client, output).await,
+            Self::Hold(command) => command.run(client, output).await,
             Self::Compact(command) => command.run(client, output).await,
         }
     }

@@ -1,6 +1,7 @@
 //! Points in the history on the command line: times and revisions.
 
 use std::str::FromStr;
+use std::time::{Duration, SystemTime};
 
 use chrono::{DateTime, FixedOffset, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
 use hearth_client::client::Client;
@@ -13,6 +14,9 @@ use crate::support::output::Output;
 /// Maximum age of a time of day that is taken to mean yesterday. A time that is only a little ahead
 /// is more likely in the wrong time zone, and must not revert a whole day.
 const YESTERDAY_AGE_MAX: TimeDelta = TimeDelta::hours(12);
+
+/// Maximum difference between this machine's clock and the cluster's, as between members.
+const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 const EXPECTED: &str = "expected a revision, or a time such as 14:02, '2030-01-31 14:02:30', \
     2030-01-31T14:02:30Z or '10m ago'";
@@ -63,7 +67,52 @@ impl PastArgs {
     }
 }
 
+/// Returns the first few keys of `prefix`, for a request that needs only the permission to read some.
+pub(super) fn first_keys(prefix: &str) -> ListOptions {
+    let end = Some(format!("{prefix}\u{1}"));
+    ListOptions { prefix: prefix.to_owned(), end, ..ListOptions::default() }
+}
+
+/// Returns a description if this machine and the members do not agree on the time. The client must be
+/// allowed to read `keys`.
+pub(super) async fn find_clock_problem(
+    keys: &ListOptions,
+    client: &Client,
+) -> Result<Option<String>, Failure> {
+    let sent = SystemTime::now();
+    let history = client.kv_range_history(keys).await?;
+    let received = SystemTime::now();
+    let seconds = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
+    if let Some(skew) = history.clock_skew_ms.map(Duration::from_millis) {
+        let skew = seconds(skew);
+        return Ok(Some(format!("the members' clocks differ by {skew} (see `hearth status`)")));
+    }
+    let time = history.time.and_then(|time| humantime::parse_rfc3339(&time).ok()).unwrap_or(sent);
+    let differences =
+        [(time.duration_since(received), "ahead of"), (sent.duration_since(time), "behind")];
+    Ok(differences.into_iter().find_map(|(difference, side)| {
+        let difference = seconds(difference.ok().filter(|it| *it > CLOCK_TOLERANCE)?);
+        Some(format!("the cluster's clock is {difference} {side} this machine's"))
+    }))
+}
+
+/// Parses a time like a [`Moment`], but no revision.
+pub(crate) fn parse_past_time(text: &str) -> Result<SystemTime, String> {
+    let time = parse_time(text, &Local::now());
+    time.map(SystemTime::from).map_err(|error| error.replace("a revision, or ", ""))
+}
+
 impl Moment {
+    /// Parses a moment, or an age without `ago`.
+    pub(super) fn or_age(text: &str) -> Result<Self, String> {
+        let as_age = || if text == "0" { None } else { format!("{text} ago").parse().ok() };
+        text.parse().or_else(|error| as_age().ok_or(error))
+    }
+
+    pub(super) fn is_time(&self) -> bool {
+        matches!(self.position, Position::Time(_))
+    }
+
     /// Returns the revision, and prints how a time was understood. The client must be allowed to
     /// read `keys`.
     pub(super) async fn resolve(

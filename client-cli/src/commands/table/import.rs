@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 use hearth_client::batch::Operation;
 use hearth_client::client::Client;
-use hearth_client::error::{Code, Error, Problem};
+use hearth_client::error::{Code, Error};
 use hearth_client::kv::Consistency;
 use hearth_client::tables::{KeyColumn, KeyType, TableList, TableSummary};
 use hearthdb_api::tables::{CATALOG_PREFIX, KEY_PARTS_MAX, TableInfo};
@@ -100,18 +100,8 @@ impl Import {
 
         let total = format_count(staged.keys, "row");
         let mut counts = ImportOutput::default();
-        let mut refused = 0;
-        let mut report = |line, key: &str, problem: Box<Problem>| {
-            if problem.index.is_none() || problem.retryable {
-                return Err(write_failure(key, problem));
-            }
-            refused += 1;
-            output.note(&format!("line {line}: {}", problem.detail));
-            Ok(())
-        };
-        let written =
-            write_keys(client, staged, self.skip_existing, &mut counts, &mut report).await;
-        let ImportOutput { set, kept, .. } = counts;
+        let written = write_keys(client, staged, self.skip_existing, &mut counts, output).await;
+        let ImportOutput { set, kept, refused, .. } = counts;
         if let Err(failure) = written {
             output.note(&format!(
                 "the import is incomplete: it wrote at least {set} of {total}. To continue it, pass \

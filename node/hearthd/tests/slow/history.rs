@@ -5,7 +5,9 @@ use std::time::{Duration, SystemTime};
 use hearthdb_testkit::Options;
 use hearthdb_testkit::overwrites::Overwrites;
 
-use crate::fixture::{assert_error, start_cluster, start_single_node, wait_until};
+use crate::fixture::{
+    assert_contains, assert_error, hearth, start_cluster, start_single_node, wait_until,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn times_select_revisions_until_they_are_compacted() {
@@ -79,4 +81,37 @@ async fn history_survives_rolling_restart_and_crash() {
             assert_eq!(range, [Some(revision); 2], "{path}: {problem}");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hold_suspends_both_limits_and_a_short_history_is_reported() {
+    let (cluster, api) = start_single_node(&["--history-bytes-max=1MiB"]).await;
+    let oldest = async || api.metric("hearth_history_compacted_revision").await.unwrap();
+    let shortfall = async || api.metric("hearth_history_shortfall_seconds").await.unwrap();
+    api.put_key("k", "1").await;
+    api.compact().await.unwrap();
+    let manual = oldest().await;
+    assert_eq!(shortfall().await, 0);
+
+    hearth(&cluster, "kv hold --for 2h").expect_code(0);
+    api.put_megabytes("large", 4).await;
+    // The leader checks the limits twice a second.
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(oldest().await, manual);
+    assert_contains(&hearth(&cluster, "status").expect_code(0), ["; held for "]);
+
+    hearth(&cluster, "kv hold --release").expect_code(0);
+    wait_until("the history is short", async || shortfall().await > 80_000).await;
+    assert_contains(&hearth(&cluster, "status").expect_code(0), ["THE HISTORY IS SHORT"]);
+
+    let (cluster, api) = start_single_node(&["--history-retention=1s"]).await;
+    let held_until = std::time::Instant::now() + Duration::from_secs(3);
+    hearth(&cluster, "kv hold --for 4s").expect_code(0);
+    let oldest = api.metric("hearth_history_compacted_revision").await.unwrap();
+    wait_until("the hold ends", async || {
+        api.put_key("k", "1").await;
+        api.metric("hearth_history_compacted_revision").await.unwrap() > oldest + 1
+    })
+    .await;
+    assert!(std::time::Instant::now() >= held_until);
 }

@@ -58,4 +58,5 @@ mod traces;
 mod transactions;
 mod ttl;
 mod value_files;
+mod wall_clock;
 mod watch;

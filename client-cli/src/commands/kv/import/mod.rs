@@ -6,10 +6,12 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use hearth_client::batch::{BODY_BYTES_MAX, OPERATIONS_MAX, Operation};
 use hearth_client::client::Client;
-use hearth_client::error::{Code, Problem};
+use hearth_client::error::{Code, Error, Problem};
 use hearth_client::kv::Condition;
+use hearthdb_index::IndexDefinition;
 use serde::Serialize;
 
 use self::staging::Staged;
@@ -18,9 +20,9 @@ use super::format::format_key_count;
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{
-    Input, is_temporary, progress_bar, repeat_advice, write_batch, write_failure,
+    Input, is_temporary, progress_bar, quote, repeat_advice, write_batch, write_failure,
 };
-use crate::support::output::{Format, Output};
+use crate::support::output::Output;
 
 mod lines;
 pub(crate) mod staging;
@@ -38,7 +40,9 @@ const OPERATION_OVERHEAD_BYTES: usize = 700;
         and versions are not preserved. Existing keys are overwritten, and other keys are left \
         unchanged. The import is not atomic; if it is interrupted, repeat it. The input has no \
         users or roles, so protect this cluster before you import confidential keys.\n\n\
-        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\"}.")]
+        A row that an index refuses is listed, with the row that has its unique value. The import \
+        continues, and then exits with code 1.\n\
+        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\",\"refused\"}.")]
 pub struct Import {
     /// Input file; `-` reads from stdin
     #[arg(default_value = "-")]
@@ -60,16 +64,15 @@ pub(crate) struct ImportOutput {
     pub(crate) kept: u64,
     expired: u64,
     session_keys: u64,
+    /// The number of keys that an index has refused.
+    pub(crate) refused: u64,
 }
 
-/// Receives the line, the key and the problem of a put that has failed. An error ends the import.
-pub(crate) type OnProblem<'a> = dyn FnMut(u64, &str, Box<Problem>) -> Result<(), Failure> + 'a;
-
-/// Operations waiting to be sent, with their line numbers and keys.
+/// Operations waiting to be sent, with their line numbers, keys and values.
 #[derive(Default)]
 struct PendingBatch {
     operations: Vec<Operation>,
-    keys: Vec<(u64, String)>,
+    rows: Vec<(u64, String, Bytes)>,
     bytes: usize,
 }
 
@@ -81,11 +84,7 @@ impl Import {
         let mut counts =
             ImportOutput { session_keys: staged.session_keys, ..ImportOutput::default() };
         let total = staged.keys;
-        let mut stop = |line, key: &str, mut problem: Box<Problem>| {
-            problem.detail = format!("line {line}: {}", problem.detail);
-            Err(write_failure(key, problem))
-        };
-        let written = write_keys(client, staged, self.skip_existing, &mut counts, &mut stop).await;
+        let written = write_keys(client, staged, self.skip_existing, &mut counts, output).await;
         if let Err(failure) = written {
             output.note(&format!(
                 "the import is incomplete: it set at least {} of {}{}",
@@ -95,50 +94,50 @@ impl Import {
             ));
             return Err(failure);
         }
-        if output.format == Format::Json {
-            return output.json(&counts);
-        }
         let mut summary = format!("{} set", format_key_count(counts.set));
         for (count, reason) in [
             (counts.kept, "already existed"),
             (counts.expired, "skipped (expired)"),
             (counts.session_keys, "skipped (attached to a session)"),
+            (counts.refused, "refused"),
         ] {
             if count > 0 {
                 summary.push_str(&format!(", {count} {reason}"));
             }
         }
-        output.line(&summary)
+        output.json_or_line(&counts, &summary)?;
+        output.flush()?;
+        if counts.refused > 0 { Err(Failure::Reported) } else { Ok(()) }
     }
 }
 
-/// Writes the keys in batches.
+/// Writes the keys in batches. Lists those that an index refuses, and continues.
 pub(crate) async fn write_keys(
     client: &Client,
     staged: Staged,
     skip_existing: bool,
     counts: &mut ImportOutput,
-    on_problem: &mut OnProblem<'_>,
+    output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     let bar = progress_bar(staged.keys, "keys");
-    let mut on_problem = |line, key: &str, problem| bar.suspend(|| on_problem(line, key, problem));
+    let mut report = |text: &str| bar.suspend(|| output.note(text));
     let mut batch = PendingBatch::default();
     for entry in bar.wrap_iter(staged.into_entries()) {
         let (line, entry) = entry.map_err(Failure::Failed)?;
         let bytes = operation_bytes_max(entry.key.len(), entry.value.len());
-        if batch.keys.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
-            std::mem::take(&mut batch).send(client, counts, &mut on_problem).await?;
+        if batch.rows.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {
+            std::mem::take(&mut batch).send(client, counts, &mut report).await?;
         }
-        let key = entry.key.clone();
+        let row = (line, entry.key.clone(), Bytes::copy_from_slice(&entry.value));
         let Some(operation) = to_operation(entry, skip_existing, SystemTime::now()) else {
             counts.expired += 1;
             continue;
         };
         batch.operations.push(operation);
-        batch.keys.push((line, key));
+        batch.rows.push(row);
         batch.bytes += bytes;
     }
-    batch.send(client, counts, &mut on_problem).await
+    batch.send(client, counts, &mut report).await
 }
 
 /// Returns the put for `entry`, or `None` if the key has expired by `now`.
@@ -159,7 +158,7 @@ fn to_operation(entry: Entry, skip_existing: bool, now: SystemTime) -> Option<Op
 
 /// Returns an upper bound of the size of a put in a request. JSON needs up to six bytes
 /// for each byte of the key, and the value is in Base64.
-pub(super) fn operation_bytes_max(key_bytes: usize, value_bytes: usize) -> usize {
+fn operation_bytes_max(key_bytes: usize, value_bytes: usize) -> usize {
     OPERATION_OVERHEAD_BYTES + 6 * key_bytes + 4 * value_bytes.div_ceil(3)
 }
 
@@ -168,21 +167,52 @@ impl PendingBatch {
         self,
         client: &Client,
         counts: &mut ImportOutput,
-        on_problem: &mut OnProblem<'_>,
+        report: &mut impl FnMut(&str),
     ) -> Result<(), Failure> {
         if self.operations.is_empty() {
             return Ok(());
         }
         let results = write_batch(client, &self.operations).await?;
-        for (result, (line, key)) in results.into_iter().zip(self.keys) {
+        for (result, (line, key, value)) in results.into_iter().zip(self.rows) {
             match result {
                 Ok(_) => counts.set += 1,
                 Err(problem) if problem.has_code(Code::PreconditionFailed) => counts.kept += 1,
-                Err(problem) => on_problem(line, &key, problem)?,
+                Err(problem) if problem.index.is_some() && !problem.retryable => {
+                    counts.refused += 1;
+                    let reason = explain_refusal(client, &problem, &value).await?;
+                    report(&format!("line {line}: {} was refused: {reason}", quote(&key)));
+                }
+                Err(mut problem) => {
+                    problem.detail = format!("line {line}: {}", problem.detail);
+                    return Err(write_failure(&key, problem));
+                }
             }
         }
         Ok(())
     }
+}
+
+/// Returns why an index has refused `row`. Names the row that has its value, if the client may read it.
+async fn explain_refusal(
+    client: &Client,
+    problem: &Problem,
+    row: &[u8],
+) -> Result<String, Failure> {
+    let name = problem.index.as_ref().filter(|_| problem.has_code(Code::Duplicate));
+    let index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
+    let term = index.as_ref().and_then(|index| index.term(row).ok()?);
+    let Some((index, term)) = index.zip(term) else {
+        return Ok(problem.detail.clone());
+    };
+    let position = match client.find_in_index(index.name(), term).await {
+        // The client may not read the table, or the index has just been dropped.
+        Err(Error::Api(problem)) if !problem.retryable => None,
+        position => position?,
+    };
+    Ok(match position.as_deref().and_then(|position| index.row_key(position)) {
+        Some(holder) => format!("{} has the same value in index {}", quote(holder), index.name()),
+        None => problem.detail.clone(),
+    })
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
 //! `hearth kv revert`
 //!
-//! A revert compares listings, saves the differences as a plan, and then
-//! writes from that file alone, because its own writes can compact the history. Every
-//! write is conditional on the revision that the plan saw. The file also records the outcomes, so
-//! that the revert can be resumed and undone.
+//! A revert undoes transactions one after the other, newest first, so the data is consistent after
+//! each of its writes. It has three phases:
+//!
+//! 1. [`history`] reads the changes since the mistake, and decides which transactions can be undone.
+//! 2. The resulting [`plan`] is saved in a [`file`], because the history may be compacted meanwhile.
+//! 3. [`write`] applies it, on the condition that no other client has written the keys since. The file
+//!    records the progress, so that the revert can be resumed and undone.
 //!
 //! Known limitation: an absent key has no revision. If another client creates and deletes it again
 //! after the last check of the history, the key is still restored.
@@ -11,19 +14,21 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
+use hearthdb_store::queue::layout;
 
-use self::plan::{Header, Plan, Request, State};
-use super::format::format_key_count;
-use super::moment::Moment;
+use self::plan::{Header, Plan, Record, Request, Scope};
+use super::moment::{Moment, find_clock_problem};
 use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::text::quote_path;
+use crate::support::text::{format_count, quote_path};
 
-mod compare;
+mod file;
+mod history;
 mod plan;
 mod report;
 mod unique;
@@ -34,29 +39,42 @@ const FILE_PREFIX: &str = "hearth-revert-";
 /// Time without progress after which a repeated command no longer resumes a file that it finds.
 const IDLE_MAX: Duration = Duration::from_hours(1);
 
-/// Returns keys to an earlier state.
+/// Undoes the transactions of a period, or chosen ones.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "hearth kv revert [OPTIONS] <PREFIX>... --to <TIME|REVISION>\n       \
+        hearth kv revert [OPTIONS] [PREFIX]... --revision <REVISION>\n       \
         hearth kv revert [OPTIONS] <--resume <FILE> | --undo <FILE>>")]
-#[command(after_help = "Shows the keys to restore, change and remove, asks, and saves both \
-        versions of each to a file before it writes. The revert is not atomic. If it is \
-        interrupted, repeat the command in the same directory, or use --resume.\n\n\
-        Keys that were written after --until or during the revert are reported and kept. Session \
-        keys, queues, Once records and versions whose TTL has passed are skipped. Exits with code 1 \
-        if an index refuses a key, or a key is not UTF-8.\n\n\
-        With -o json: {\"file\",\"counts\":{STATUS:N},\"keys\":[{\"key\",\"status\"}]}. keys omits \
-        the keys that were reverted.")]
+#[command(after_help = "Shows what it would do, asks, and saves both versions of each key to a \
+        file before it writes. If it is interrupted, repeat the command in the same directory, or use \
+        --resume. `hearth kv changes` shows the transactions.\n\n\
+        Each transaction is undone whole or kept whole. It is kept if a later write to one of its keys \
+        is kept, if it also changed keys that are not selected, or if an index refuses an old value. \
+        The exit code is then 1. The history does not show what a later transaction only read. Session \
+        keys, jobs and Once records are never reverted.\n\n\
+        With -o json: {\"file\",\"transactions\":{\"undone\",\"kept\":[REVISION],\"split\":[REVISION]},\
+        \"counts\":{STATUS:N},\"keys\":[{\"key\",\"status\",\"revision\",\"reason\"}]}. keys omits the keys \
+        that were reverted.")]
+#[command(group(ArgGroup::new("what").required(true).args(["to", "revision", "resume", "undo"])))]
 pub struct Revert {
     /// Key prefixes; '' selects all keys
-    #[arg(value_name = "PREFIX", required_unless_present = "saved")]
+    #[arg(value_name = "PREFIX", conflicts_with_all = ["resume", "undo"])]
     prefixes: Vec<String>,
+    /// Select exactly these keys, instead of treating them as prefixes
+    #[arg(long, requires = "prefixes", conflicts_with_all = ["resume", "undo"])]
+    exact: bool,
     /// The last good state: a revision, 14:02 or '2030-01-31 14:02:30' in local time, an RFC 3339
     /// time, or '10m ago'
-    #[arg(long, value_name = "TIME|REVISION", required_unless_present = "saved")]
+    #[arg(long, value_name = "TIME|REVISION", requires = "prefixes")]
     to: Option<Moment>,
-    /// The end of the mistake. Keys that were written later are kept [default: now]
-    #[arg(long, value_name = "TIME|REVISION")]
+    /// The end of the mistake. Later transactions are kept [default: now]
+    #[arg(long, value_name = "TIME|REVISION", conflicts_with_all = ["revision", "resume", "undo"])]
     until: Option<Moment>,
+    /// Undo only the transaction of this revision. Repeat it, or separate several with commas
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(2..))]
+    revision: Vec<u64>,
+    /// Accept the later writes, and revert every other selected key, even if that splits its transaction
+    #[arg(long, conflicts_with = "resume")]
+    by_key: bool,
     /// List every affected key, and neither save nor change anything
     #[arg(long)]
     dry_run: bool,
@@ -68,12 +86,10 @@ pub struct Revert {
     #[arg(long, value_name = "FILE", conflicts_with = "resume")]
     save: Option<PathBuf>,
     /// Finish the revert that saved this file, even if the history has been compacted
-    #[arg(long, value_name = "FILE", group = "saved")]
-    #[arg(conflicts_with_all = ["prefixes", "to", "until"])]
+    #[arg(long, value_name = "FILE")]
     resume: Option<PathBuf>,
-    /// Undo the revert that saved this file, except for keys that were written since
-    #[arg(long, value_name = "FILE", group = "saved")]
-    #[arg(conflicts_with_all = ["prefixes", "to", "until"])]
+    /// Undo the revert that saved this file, except for transactions whose keys were written since
+    #[arg(long, value_name = "FILE")]
     undo: Option<PathBuf>,
     #[command(flatten)]
     fencing: FenceArgs,
@@ -84,46 +100,45 @@ impl Revert {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
         let request = Request {
+            scope: self.scope()?,
             cluster_id: client.cluster().await?.cluster_id,
-            prefixes: without_overlaps(self.prefixes.clone()),
             to: self.to.as_ref().map(|to| to.text.clone()),
             until: self.until.as_ref().map(|until| until.text.clone()),
+            revisions: self.revision.iter().copied().collect(),
             undo: self.undo.as_deref().map(quote_path),
+            by_key: self.by_key,
         };
         let mut plan = match self.find_saved(&request)? {
             Some(mut plan) => {
                 output.note(&format!(
                     "resuming the revert in {}. To start a new one instead, pass --save with \
                      another file, without --resume",
-                    plan.path.display()
+                    plan.file.path.display()
                 ));
-                compare::resolve_unknown(&mut plan, client).await?;
+                write::resolve_last_request(&mut plan, client).await?;
                 plan
             }
             None => self.new_plan(request, client, output).await?,
         };
-        let checked = if plan.is_saved { plan.header.revision } else { plan.header.until };
-        let checked = compare::keep_later_writes(&mut plan, checked, client, output).await?;
+        history::exclude_later_writes(&mut plan, client, output).await?;
         if self.dry_run {
             return report::dry_run(&plan, output);
         }
-        let keys = plan.unfinished().len() as u64;
-        if keys > 0 {
+        let transactions = plan.open_steps().count() as u64;
+        if transactions > 0 {
             report::preview(&plan, output)?;
             if !self.yes {
-                confirm(&format!("Revert {}?", format_key_count(keys)))?;
-                compare::keep_later_writes(&mut plan, checked, client, output).await?;
+                confirm(&format!("Undo {}?", format_count(transactions, "transaction")))?;
+                history::exclude_later_writes(&mut plan, client, output).await?;
             }
             plan.save()?;
         }
         if let Some(path) = &self.undo {
             // Otherwise, repeating the original command would resume it and skip the undone keys.
-            let mut undone = Plan::open(path, &plan.header.request.cluster_id)?;
-            let rest = undone.unfinished().into_iter().map(|index| (index, State::Cancelled));
-            undone.set_states(&Vec::from_iter(rest))?;
+            Plan::open(path, &plan.header.request.cluster_id)?.end(Record::Undone)?;
         }
-        if keys > 0 {
-            let file = quote_path(&plan.path);
+        if transactions > 0 {
+            let file = quote_path(&plan.file.path);
             output.note(&format!("both versions are saved in {file}"));
             write::apply(&mut plan, client, output).await.inspect_err(|_| {
                 output.note(&format!(
@@ -131,21 +146,46 @@ impl Revert {
                 ));
             })?;
         }
+        plan.end(Record::Finished)?;
         report::outcome(&plan, output)
+    }
+
+    fn scope(&self) -> Result<Scope, Failure> {
+        // An earlier cursor would repeat a slot of its schedule.
+        let is_job = |key: &&String| {
+            [layout::PREFIX, layout::SCHEDULE_PREFIX].iter().any(|prefix| key.starts_with(prefix))
+        };
+        if let Some(key) = self.prefixes.iter().find(is_job) {
+            let reason = format!("{key:?} belongs to the queues, which cannot be reverted");
+            return Err(Failure::Usage(reason + ". Use `hearth queue`"));
+        }
+        let mut names = self.prefixes.clone();
+        names.extend(names.is_empty().then(String::new));
+        names.sort();
+        names.dedup_by(|next, kept| next == kept || !self.exact && next.starts_with(kept.as_str()));
+        Ok(Scope { names, is_exact: self.exact })
     }
 
     /// Returns the plan to resume. A new plan for a repeated command would give `10m ago` another
     /// meaning, and would revert the writes that other clients have made since the first run.
     fn find_saved(&self, request: &Request) -> Result<Option<Plan>, Failure> {
         if let Some(path) = &self.resume {
-            return Plan::open(path, &request.cluster_id).map(Some);
+            let plan = Plan::open(path, &request.cluster_id)?;
+            if plan.is_undone {
+                return Err(Failure::file(
+                    "resume",
+                    path,
+                    "it has been undone. Start a new revert",
+                ));
+            }
+            return Ok(Some(plan));
         }
         let unfinished = |path: &Path| -> Result<Option<Plan>, Failure> {
-            if !Header::read(path).is_ok_and(|header| header.request == *request) {
+            if !file::read_header(path).is_ok_and(|header: Header| header.request == *request) {
                 return Ok(None);
             }
             let plan = Plan::open(path, &request.cluster_id)?;
-            Ok((!plan.unfinished().is_empty()).then_some(plan))
+            Ok((!plan.is_finished).then_some(plan))
         };
         if let Some(path) = &self.save {
             let plan = unfinished(path)?;
@@ -162,7 +202,7 @@ impl Revert {
             if name.to_string_lossy().starts_with(FILE_PREFIX)
                 && let Some(plan) = unfinished(Path::new(&name))?
             {
-                require_recent(&plan.path)?;
+                require_recent(&plan.file.path)?;
                 return Ok(Some(plan));
             }
         }
@@ -177,37 +217,49 @@ impl Revert {
     ) -> Result<Plan, Failure> {
         if let Some(path) = &self.undo {
             let mut done = Plan::open(path, &request.cluster_id)?;
-            compare::resolve_unknown(&mut done, client).await?;
-            let until = done.header.revision;
-            let revision = compare::current_revision(&done.header.prefixes, client).await?;
-            let prefixes = done.header.prefixes.clone();
-            let mut plan = self.create(Header { request, prefixes, to: until, until, revision })?;
-            for (index, row) in done.rows.iter().enumerate() {
-                if let State::Done(revision) = row.state {
-                    plan.push(done.entry(index)?.inverse(revision))?;
-                }
-            }
+            write::resolve_last_request(&mut done, client).await?;
+            let own_revisions = done.own_revisions.clone();
+            let is_redo = !done.header.is_redo;
+            let mut plan =
+                self.create(Header { request, own_revisions, is_redo, ..done.header.clone() })?;
+            plan.add_inverse(&done)?;
             return Ok(plan);
         }
-        let prefixes = request.prefixes.clone();
-        let (Some(to), Some(prefix)) = (&self.to, prefixes.first()) else {
-            return Err(Failure::Usage("a prefix and --to are required".to_owned()));
+        let keys = &request.scope.first_key();
+        if self.to.iter().chain(&self.until).any(Moment::is_time)
+            && let Some(problem) = find_clock_problem(keys, client).await?
+        {
+            return Err(Failure::Failed(format!(
+                "no key was changed: {problem}. Correct the clock, or pass revisions instead of \
+                 times, which `hearth kv changes` shows"
+            )));
+        }
+        let to = match &self.to {
+            Some(to) => to.resolve(keys, client, output).await?,
+            None => request.revisions.first().map_or(0, |first| first - 1),
         };
-        let keys = ListOptions { prefix: prefix.clone(), ..ListOptions::default() };
-        let to = to.resolve(&keys, client, output).await?;
         let until = match &self.until {
-            Some(until) => Some(until.resolve(&keys, client, output).await?),
-            None => None,
+            Some(until) => Some(until.resolve(keys, client, output).await?),
+            None => request.revisions.last().copied(),
         };
-        if let Some(until) = until.filter(|until| *until < to) {
+        let probe = ListOptions { page_keys_max: Some(1), ..keys.clone() };
+        let revision = client.kv_list(&probe).await?.revision;
+        let until = until.unwrap_or(revision.max(to));
+        if until < to {
             return Err(Failure::Usage(format!(
                 "--until (revision {until}) must not be before --to (revision {to})"
             )));
         }
-        let revision = compare::current_revision(&prefixes, client).await?;
-        let until = until.unwrap_or(revision);
-        let mut plan = self.create(Header { request, prefixes, to, until, revision })?;
-        compare::add_differences(&mut plan, client).await?;
+        if until > revision {
+            return Err(Failure::Usage(format!(
+                "revision {until} does not exist: the current one is {revision}"
+            )));
+        }
+        let scope = request.scope.clone();
+        let own_revisions = Default::default();
+        let header = Header { request, scope, to, until, revision, own_revisions, is_redo: false };
+        let mut plan = self.create(header)?;
+        history::add_steps(&mut plan, client, output).await?;
         Ok(plan)
     }
 
@@ -231,11 +283,4 @@ fn require_recent(path: &Path) -> Result<(), Failure> {
          a new revert, pass --save FILE. To finish the old one: hearth kv revert --resume {}",
         quote_path(path)
     )))
-}
-
-/// Sorts the prefixes, and drops each one that another includes.
-fn without_overlaps(mut prefixes: Vec<String>) -> Vec<String> {
-    prefixes.sort();
-    prefixes.dedup_by(|next, kept| next.starts_with(kept.as_str()));
-    prefixes
 }

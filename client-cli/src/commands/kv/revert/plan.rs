@@ -1,347 +1,409 @@
-//! The plan of a revert, and its file of JSON lines: a header, an entry for each key, and then the
-//! changes of their states. Only the keys, not the values, are held in memory.
+//! The plan of a revert: the transactions to undo, in order, and how far it has come.
+//!
+//! A [`Step`] undoes one transaction, with one [`Edit`] for each of its changes. The plan is the sum of
+//! the [`Record`]s in its file. Only the keys, not the values, are held in memory.
 
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, Write};
-use std::os::unix::fs::FileExt;
+use std::collections::{BTreeSet, HashMap};
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::UNIX_EPOCH;
 
-use hearth_client::batch::{BODY_BYTES_MAX, OPERATIONS_MAX};
+use hearth_client::history::KeyVersion;
+use hearth_client::list::ListOptions;
 use serde::{Deserialize, Serialize};
 
-use crate::commands::kv::export_format::Line;
-use crate::commands::kv::import::operation_bytes_max;
+use super::file::{PlanFile, read_header};
+use crate::commands::kv::moment::first_keys;
 use crate::support::failure::Failure;
 
-/// Maximum length of a line. Fits two of the largest values with every byte escaped.
-const LINE_BYTES_MAX: u64 = 20 << 20;
-/// Number of bytes of entries that are collected before they are written.
-const BUFFER_BYTES: usize = 256 << 10;
-
-/// The arguments by which a repeated command recognizes its file.
-#[derive(PartialEq, Serialize, Deserialize)]
-pub(super) struct Request {
-    pub(super) cluster_id: String,
-    pub(super) prefixes: Vec<String>,
-    pub(super) to: Option<String>,
-    pub(super) until: Option<String>,
-    pub(super) undo: Option<String>,
+/// The selected keys.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Scope {
+    /// At least one prefix or key. None includes another.
+    pub(super) names: Vec<String>,
+    /// Whether they are keys.
+    pub(super) is_exact: bool,
 }
 
-/// The first line of the file.
-#[derive(Serialize, Deserialize)]
+/// The arguments by which a repeated command recognizes its file.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct Request {
+    pub(super) cluster_id: String,
+    pub(super) scope: Scope,
+    pub(super) to: Option<String>,
+    pub(super) until: Option<String>,
+    pub(super) revisions: BTreeSet<u64>,
+    pub(super) undo: Option<String>,
+    pub(super) by_key: bool,
+}
+
+/// The first line of the file. That of an undo has the scope and the revisions of the first revert.
+#[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) request: Request,
-    /// The prefixes of all entries, without overlaps.
-    pub(super) prefixes: Vec<String>,
-    /// The revision of the target versions.
+    pub(super) scope: Scope,
+    /// The selected transactions follow this revision, up to `until`.
     pub(super) to: u64,
-    /// The revision after which the writes of other clients are kept.
     pub(super) until: u64,
     /// The revision at which the plan was made.
     pub(super) revision: u64,
+    /// The later revisions that the reverts before this undo have written.
+    pub(super) own_revisions: BTreeSet<u64>,
+    /// Whether the steps apply their transactions again.
+    pub(super) is_redo: bool,
 }
 
-/// Both versions of a key, as in an export but without `key`. `None` means that the key is absent.
+/// The values of an edit. `None` means that the key is absent.
 #[derive(Serialize, Deserialize)]
-pub(super) struct Entry {
+#[serde(rename_all = "snake_case")]
+pub(super) struct Values {
     pub(super) key: String,
-    /// The initial state.
-    pub(super) state: State,
-    /// The revision that wrote `current`. For an absent key, the last revision to be reverted.
-    pub(super) revision: u64,
-    pub(super) current: Option<Line>,
-    pub(super) target: Option<Line>,
+    pub(super) current: Option<KeyVersion>,
+    pub(super) target: Option<KeyVersion>,
+    /// The time from which their TTLs count, in milliseconds since the Unix epoch.
+    pub(super) read_at_ms: u64,
 }
 
-/// The progress of a key, or the reason why it is not reverted.
-#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+/// Returns one key to its state before a change.
+pub(super) struct Edit {
+    pub(super) key: Arc<str>,
+    /// The deadlines of the current and the target version: 0 if it is absent or attached to a
+    /// session, which cannot be restored, and the maximum without a TTL.
+    deadlines_ms: [u64; 2],
+    /// An upper bound on its share of a request.
+    pub(super) request_bytes: usize,
+    pub(super) is_done: bool,
+    pub(super) exclusion: Option<Exclusion>,
+    place: Range<u64>,
+}
+
+/// The reason why an edit is not made.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum State {
-    /// The key has yet to be written.
-    Pending,
-    /// The write may have been applied.
-    Sent,
-    /// The key was reverted at this revision.
-    Done(u64),
-    /// The mistake changed the key, but so did a later write.
-    Kept,
-    /// Only a later write changed the key.
-    Newer,
-    /// The TTL of the target has passed.
-    Expired,
-    /// One of the versions is attached to a session.
+pub(super) enum Exclusion {
+    /// A later write of the key is kept. It has this revision, if that is known.
+    Overwritten(Option<u64>),
+    /// Its transaction is kept whole, for another reason.
+    Transaction,
+    /// Each version is attached to a session. That does not keep the transaction.
     Session,
-    /// The key belongs to a queue.
-    Queue,
-    /// The revert was undone before the key was written.
-    Cancelled,
     /// A unique index refused the target.
     Duplicate,
-    /// The target has a field that cannot be indexed.
+    /// The target is too large, or has a field that cannot be indexed.
     Invalid,
     /// The key is not UTF-8, so HTTP cannot address it.
     Binary,
 }
 
+/// The edits that undo one transaction.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Step {
+    pub(super) revision: u64,
+    /// Indexes into [`Plan::edits`], in the order in which to make them.
+    pub(super) edits: Vec<usize>,
+    /// Describes the transaction's changes outside of the scope, if it has any.
+    pub(super) beyond: Option<String>,
+    /// Whether an earlier revert has dealt with a part of the transaction.
+    pub(super) is_partial: bool,
+}
+
+/// A request that makes edits, or takes them back.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Write {
+    pub(super) edits: Vec<usize>,
+    pub(super) is_rollback: bool,
+    /// The time that decides which versions have expired, in milliseconds since the Unix epoch.
+    pub(super) time_ms: u64,
+}
+
 /// A line after the header.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Record {
-    Entry(Box<Entry>),
-    /// The new state of the entries with these indexes.
-    State(State, Vec<usize>),
+pub(super) enum Record {
+    Edit(Values),
+    /// A step, the reasons why some of its edits are not made, and the revisions that the keys of its
+    /// edits have before the first step.
+    Step {
+        step: Step,
+        exclusions: Vec<(usize, Exclusion)>,
+        revisions: Vec<Option<u64>>,
+    },
+    /// All edits and steps precede this.
+    Complete,
+    /// This write is about to be sent.
+    Sending(Write),
+    /// It was applied at this revision, or not at all.
+    Sent(Option<u64>),
+    /// A run has ended.
+    Finished,
+    /// Another revert is taking this one back.
+    Undone,
 }
 
-/// The part of an [`Entry`] that stays in memory.
-pub(super) struct Row {
-    pub(super) key: String,
-    pub(super) state: State,
-    pub(super) revision: u64,
-    pub(super) has_current: bool,
-    pub(super) has_target: bool,
-    /// The share of a request's size limit that the key takes.
-    request_bytes: usize,
-    line_offset: u64,
-    line_bytes: usize,
-}
-
-/// The keys of a revert.
-///
-/// Invariant: the file has a name only once it holds all entries. From then on it is locked, and
-/// only states are appended.
 pub(super) struct Plan {
     pub(super) header: Header,
-    pub(super) rows: Vec<Row>,
-    pub(super) path: PathBuf,
-    /// Whether the file exists at `path`.
-    pub(super) is_saved: bool,
-    file: File,
-    /// Length of the complete lines in `file`.
-    file_bytes: u64,
-    /// Lines that have yet to be appended.
-    buffer: Vec<u8>,
+    pub(super) file: PlanFile,
+    pub(super) edits: Vec<Edit>,
+    pub(super) steps: Vec<Step>,
+    /// The revision that each key has unless another client has written it. `None` if it is absent.
+    pub(super) key_revisions: HashMap<Arc<str>, Option<u64>>,
+    /// The revisions after that of the header that this revert and those before it have written.
+    pub(super) own_revisions: BTreeSet<u64>,
+    /// The revision up to which the writes of other clients are accounted for.
+    pub(super) checked_revision: u64,
+    /// The write whose outcome is unknown.
+    pub(super) last_write: Option<Write>,
+    pub(super) is_finished: bool,
+    pub(super) is_undone: bool,
 }
 
-impl Header {
-    pub(super) fn read(path: &Path) -> io::Result<Self> {
-        Ok(serde_json::from_slice(&read_line(&mut BufReader::new(File::open(path)?))?)?)
+/// Upper bound on the JSON of a put and its condition, without the key and the version.
+const OPERATION_OVERHEAD_BYTES: usize = 128;
+
+pub(super) fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+impl Scope {
+    /// Returns its ranges of keys, in order.
+    pub(super) fn ranges(&self) -> Vec<ListOptions> {
+        let range = |name: &String| match self.is_exact {
+            true => only_key(name),
+            false => ListOptions { prefix: name.clone(), ..ListOptions::default() },
+        };
+        self.names.iter().map(range).collect()
+    }
+
+    /// Returns a range within the scope that is cheap to read.
+    pub(super) fn first_key(&self) -> ListOptions {
+        let name = self.names.first().map_or("", String::as_str);
+        if self.is_exact { only_key(name) } else { first_keys(name) }
+    }
+
+    pub(super) fn contains(&self, key: &str) -> bool {
+        self.names
+            .iter()
+            .any(|name| name == key || !self.is_exact && key.starts_with(name.as_str()))
     }
 }
 
-impl Entry {
-    /// Returns the entry that undoes this one, which was applied at `revision`.
-    pub(super) fn inverse(self, revision: u64) -> Self {
-        Self { revision, current: self.target, target: self.current, ..self }
+pub(super) fn only_key(key: &str) -> ListOptions {
+    let (start, end) = (Some(key.to_owned()), Some(format!("{key}\0")));
+    ListOptions { start, end, ..ListOptions::default() }
+}
+
+impl Edit {
+    /// Returns the deadline of the version that a write leaves, or 0 if it is absent.
+    pub(super) fn deadline_ms(&self, is_rollback: bool) -> u64 {
+        self.deadlines_ms[usize::from(!is_rollback)]
+    }
+
+    /// Returns whether the key exists before the edit.
+    pub(super) fn has_current(&self, time_ms: u64) -> bool {
+        self.deadlines_ms[0] > time_ms
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        !self.is_done && self.exclusion.is_none()
     }
 }
 
 impl Plan {
-    /// Starts a plan in an unnamed file, so that an abort leaves no values behind.
+    fn new(header: Header, file: PlanFile) -> Self {
+        Self {
+            own_revisions: header.own_revisions.clone(),
+            checked_revision: header.revision,
+            header,
+            file,
+            edits: Vec::new(),
+            steps: Vec::new(),
+            key_revisions: HashMap::new(),
+            last_write: None,
+            is_finished: false,
+            is_undone: false,
+        }
+    }
+
     pub(super) fn create(path: PathBuf, header: Header) -> Result<Self, Failure> {
-        let failure = |error| save_failure(&path, error);
-        let file = tempfile::tempfile_in(directory(&path)).map_err(failure)?;
-        let mut buffer = serde_json::to_vec(&header).map_err(|error| failure(error.into()))?;
-        buffer.push(b'\n');
-        Ok(Self { header, rows: Vec::new(), path, is_saved: false, file, file_bytes: 0, buffer })
+        let mut file = PlanFile::create(path)?;
+        file.append(&header)?;
+        Ok(Self::new(header, file))
     }
 
     /// Opens a saved plan. Its revisions have a meaning only in the cluster that it was made for.
     pub(super) fn open(path: &Path, cluster_id: &str) -> Result<Self, Failure> {
-        let plan = Self::load(path).map_err(|error| Failure::file("use", path, error))?;
-        let saved_id = &plan.header.request.cluster_id;
-        if saved_id != cluster_id {
-            let reason =
-                format!("it is for cluster {saved_id}, not {cluster_id}. Check --endpoints");
-            return Err(Failure::file("use", path, reason));
+        let failure = |reason: String| Failure::file("use", path, reason);
+        let file = PlanFile::open(path).map_err(|error| failure(error.to_string()))?;
+        let plan = Self::load(file).map_err(|error| {
+            failure(format!("{error}. Pass an unchanged file of this release's `hearth kv revert`"))
+        })?;
+        match &plan.header.request.cluster_id {
+            saved_id if saved_id == cluster_id => Ok(plan),
+            saved_id => Err(failure(format!(
+                "it is for cluster {saved_id}, not {cluster_id}. Check --endpoints"
+            ))),
         }
+    }
+
+    fn load(file: PlanFile) -> io::Result<Self> {
+        let mut plan = Self::new(read_header(&file.path)?, file);
+        let (mut is_complete, mut file_bytes) = (false, 0);
+        for line in plan.file.replay()? {
+            let (record, place) = line?;
+            let named = match &record {
+                Record::Step { step, exclusions, .. } => {
+                    step.edits.iter().chain(exclusions.iter().map(|(edit, _)| edit)).max()
+                }
+                Record::Sending(write) => write.edits.iter().max(),
+                _ => None,
+            };
+            if named.is_some_and(|edit| *edit >= plan.edits.len()) {
+                return Err(io::Error::other("an edit is missing"));
+            }
+            is_complete |= matches!(record, Record::Complete);
+            file_bytes = place.end;
+            plan.apply(record, place);
+        }
+        if !is_complete {
+            return Err(io::Error::other("it is truncated"));
+        }
+        plan.file.truncate(file_bytes)?;
         Ok(plan)
     }
 
-    fn load(path: &Path) -> io::Result<Self> {
-        let invalid = |reason: &dyn std::fmt::Display| {
-            io::Error::other(format!("{reason}. Pass an unchanged file of `hearth kv revert`"))
-        };
-        let file = File::options().read(true).write(true).open(path)?;
-        file.try_lock().map_err(|error| {
-            io::Error::other(format!("{error}. Wait for the revert that is using it"))
-        })?;
-        let mut reader = BufReader::new(file.try_clone()?);
-        let line = read_line(&mut reader)?;
-        let mut plan = Self {
-            header: serde_json::from_slice(&line).map_err(|error| invalid(&error))?,
-            rows: Vec::new(),
-            path: path.to_owned(),
-            is_saved: true,
-            file,
-            file_bytes: line.len() as u64,
-            buffer: Vec::new(),
-        };
-        let mut has_states = false;
-        loop {
-            let line = read_line(&mut reader)?;
-            // The next append overwrites a line that an interruption left incomplete.
-            if !line.ends_with(b"\n") && reader.fill_buf()?.is_empty() {
-                return if has_states { Ok(plan) } else { Err(invalid(&"it is truncated")) };
+    /// Adds a record to the plan and to its file.
+    pub(super) fn record(&mut self, record: Record) -> Result<(), Failure> {
+        let place = self.file.append(&record)?;
+        self.apply(record, place);
+        Ok(())
+    }
+
+    fn apply(&mut self, record: Record, place: Range<u64>) {
+        match record {
+            Record::Edit(values) => self.add_edit(&values, place),
+            Record::Step { step, exclusions, revisions } => {
+                for (edit, exclusion) in exclusions {
+                    self.edits[edit].exclusion = Some(exclusion);
+                }
+                let keys = step.edits.iter().map(|edit| Arc::clone(&self.edits[*edit].key));
+                self.key_revisions.extend(keys.zip(revisions));
+                self.steps.push(step);
             }
-            let record = serde_json::from_slice(&line).map_err(|error| invalid(&error))?;
-            if let Record::State(_, indexes) = &record {
-                has_states = true;
-                if indexes.iter().any(|index| *index >= plan.rows.len()) {
-                    return Err(invalid(&"an entry is missing"));
+            Record::Sending(write) => self.last_write = Some(write),
+            Record::Sent(revision) => {
+                let Some((write, revision)) = self.last_write.take().zip(revision) else { return };
+                self.own_revisions.insert(revision);
+                for edit in write.edits {
+                    let edit = &mut self.edits[edit];
+                    edit.is_done = !write.is_rollback;
+                    let exists = edit.deadline_ms(write.is_rollback) > write.time_ms;
+                    self.key_revisions.insert(Arc::clone(&edit.key), exists.then_some(revision));
                 }
             }
-            plan.apply(record, plan.file_bytes, line.len());
-            plan.file_bytes += line.len() as u64;
+            Record::Complete => {}
+            Record::Finished => self.is_finished = true,
+            Record::Undone => (self.is_finished, self.is_undone) = (true, true),
         }
     }
 
-    /// Makes the file durable under its name, readable only by its owner.
+    fn add_edit(&mut self, values: &Values, place: Range<u64>) {
+        let versions = [&values.current, &values.target];
+        let deadline_ms = |version: &KeyVersion| {
+            version
+                .expires_in_ms
+                .map_or(u64::MAX, |ttl_ms| values.read_at_ms.saturating_add(ttl_ms))
+        };
+        // A value is sent in Base64.
+        let size = |it: &KeyVersion| {
+            4 * it.bytes().len().div_ceil(3) + 2 * it.content_type.as_ref().map_or(0, String::len)
+        };
+        let version_bytes = versions.into_iter().flatten().map(size).max().unwrap_or(0);
+        let key_bytes = serde_json::Value::from(&*values.key).to_string().len();
+        let known = self.key_revisions.get_key_value(&*values.key);
+        let key = known.map_or_else(|| values.key.as_str().into(), |(key, _)| Arc::clone(key));
+        self.key_revisions.entry(Arc::clone(&key)).or_default();
+        self.edits.push(Edit {
+            key,
+            deadlines_ms: versions.map(|version| {
+                version.as_ref().filter(|it| it.session.is_none()).map_or(0, deadline_ms)
+            }),
+            request_bytes: OPERATION_OVERHEAD_BYTES + 2 * key_bytes + version_bytes,
+            is_done: false,
+            exclusion: None,
+            place,
+        });
+    }
+
+    /// Adds the steps that take back what `done` has written.
+    pub(super) fn add_inverse(&mut self, done: &Self) -> Result<(), Failure> {
+        for step in done.steps.iter().rev() {
+            let (mut edits, mut revisions) = (Vec::new(), Vec::new());
+            for edit in step.edits.iter().rev().filter(|edit| done.edits[**edit].is_done) {
+                let Values { key, current, target, read_at_ms } = done.values(*edit)?;
+                edits.push(self.edits.len());
+                revisions.push(done.key_revisions.get(&*key).copied().flatten());
+                let values = Values { key, current: target, target: current, read_at_ms };
+                self.record(Record::Edit(values))?;
+            }
+            if !edits.is_empty() {
+                let is_partial = !done.is_whole(step, edits.len());
+                let step = Step { revision: step.revision, edits, beyond: None, is_partial };
+                self.record(Record::Step { step, exclusions: Vec::new(), revisions })?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether this number of the edits of `step` is all of its transaction.
+    pub(super) fn is_whole(&self, step: &Step, edit_count: usize) -> bool {
+        let is_skipped = |edit: &&usize| self.edits[**edit].exclusion == Some(Exclusion::Session);
+        let skipped = step.edits.iter().filter(is_skipped).count();
+        !step.is_partial && step.beyond.is_none() && edit_count + skipped == step.edits.len()
+    }
+
+    /// Returns the indexes of the steps that have an edit to make.
+    pub(super) fn pending_steps(&self) -> impl Iterator<Item = usize> {
+        let is_pending = |step: &Step| step.edits.iter().any(|edit| self.edits[*edit].is_pending());
+        (0..self.steps.len()).filter(move |step| is_pending(&self.steps[*step]))
+    }
+
+    /// Returns the indexes of the steps to work on: the pending ones, and those that are kept whole
+    /// after an earlier run has made a part of them.
+    pub(super) fn open_steps(&self) -> impl Iterator<Item = usize> {
+        let is_open = |step: &Step| {
+            let mut edits = step.edits.iter().map(|edit| &self.edits[*edit]);
+            edits.clone().any(Edit::is_pending) || self.is_kept(step) && edits.any(|it| it.is_done)
+        };
+        (0..self.steps.len()).filter(move |step| is_open(&self.steps[*step]))
+    }
+
+    /// Returns whether the transaction of `step` is to be kept whole.
+    pub(super) fn is_kept(&self, step: &Step) -> bool {
+        let mut exclusions = step.edits.iter().filter_map(|edit| self.edits[*edit].exclusion);
+        !self.header.request.by_key && exclusions.any(|it| it != Exclusion::Session)
+    }
+
+    /// Reads the values of an edit from the saved file.
+    pub(super) fn values(&self, edit: usize) -> Result<Values, Failure> {
+        match self.file.read(&self.edits[edit].place)? {
+            Record::Edit(values) => Ok(values),
+            _ => Err(Failure::file("read", &self.file.path, "it has been edited")),
+        }
+    }
+
     pub(super) fn save(&mut self) -> Result<(), Failure> {
-        if self.is_saved {
+        if self.file.is_saved {
             return Ok(());
         }
-        // Marks the end of the entries.
-        self.append(Record::State(State::Pending, Vec::new()))?;
-        self.flush()?;
-        self.file = self.copy_to_path().map_err(|error| save_failure(&self.path, error))?;
-        self.is_saved = true;
-        Ok(())
+        self.record(Record::Complete)?;
+        self.file.save()
     }
 
-    fn copy_to_path(&mut self) -> io::Result<File> {
-        let mut copy = tempfile::NamedTempFile::new_in(directory(&self.path))?;
-        copy.as_file().lock()?;
-        self.file.rewind()?;
-        io::copy(&mut self.file, copy.as_file_mut())?;
-        copy.as_file().sync_all()?;
-        let file = copy.persist_noclobber(&self.path)?;
-        File::open(directory(&self.path))?.sync_all()?;
-        Ok(file)
+    /// Records why a repeated command must not resume this plan.
+    pub(super) fn end(&mut self, record: Record) -> Result<(), Failure> {
+        self.record(record)?;
+        self.file.flush()
     }
-
-    pub(super) fn push(&mut self, entry: Entry) -> Result<(), Failure> {
-        self.append(Record::Entry(Box::new(entry)))
-    }
-
-    /// Records the new states of entries.
-    pub(super) fn set_states(&mut self, states: &[(usize, State)]) -> Result<(), Failure> {
-        for run in states.chunk_by(|a, b| a.1 == b.1).flat_map(|run| run.chunks(OPERATIONS_MAX)) {
-            self.append(Record::State(run[0].1, run.iter().map(|(index, _)| *index).collect()))?;
-        }
-        self.flush()
-    }
-
-    /// Durably records that these entries are about to be written.
-    pub(super) fn mark_sent(&mut self, indexes: Vec<usize>) -> Result<(), Failure> {
-        self.append(Record::State(State::Sent, indexes))?;
-        self.flush()?;
-        self.file.sync_data().map_err(|error| Failure::file("write", &self.path, error))
-    }
-
-    fn append(&mut self, record: Record) -> Result<(), Failure> {
-        let start = self.buffer.len();
-        serde_json::to_writer(&mut self.buffer, &record)
-            .map_err(|error| Failure::file("write", &self.path, error))?;
-        writeln!(self.buffer)?;
-        self.apply(record, self.file_bytes + start as u64, self.buffer.len() - start);
-        if self.buffer.len() >= BUFFER_BYTES { self.flush() } else { Ok(()) }
-    }
-
-    fn flush(&mut self) -> Result<(), Failure> {
-        let written = self.file.write_all_at(&self.buffer, self.file_bytes);
-        written.map_err(|error| Failure::file("write", &self.path, error))?;
-        self.file_bytes += self.buffer.len() as u64;
-        self.buffer.clear();
-        Ok(())
-    }
-
-    fn apply(&mut self, record: Record, line_offset: u64, line_bytes: usize) {
-        match record {
-            Record::State(state, indexes) => {
-                indexes.into_iter().for_each(|index| self.rows[index].state = state);
-            }
-            Record::Entry(entry) => {
-                let target = entry.target.as_ref();
-                let value = target.and_then(|it| it.text.as_ref().or(it.value_base64.as_ref()));
-                // The condition repeats the key.
-                let bytes = operation_bytes_max(2 * entry.key.len(), value.map_or(0, String::len));
-                self.rows.push(Row {
-                    state: entry.state,
-                    revision: entry.revision,
-                    has_current: entry.current.is_some(),
-                    has_target: target.is_some(),
-                    key: entry.key,
-                    // The current value is not sent, but is loaded with the target.
-                    request_bytes: bytes.max(line_bytes / 8),
-                    line_offset,
-                    line_bytes,
-                });
-            }
-        }
-    }
-
-    /// Returns the indexes of the entries whose state satisfies `filter`.
-    pub(super) fn select(&self, filter: impl Fn(State) -> bool) -> Vec<usize> {
-        (0..self.rows.len()).filter(|index| filter(self.rows[*index].state)).collect()
-    }
-
-    /// Returns the indexes of the entries that a run tries to write.
-    pub(super) fn unfinished(&self) -> Vec<usize> {
-        self.select(|state| {
-            matches!(state, State::Pending | State::Sent | State::Duplicate | State::Invalid)
-        })
-    }
-
-    /// Returns how many of the first `indexes` fit into one request. One entry always fits.
-    pub(super) fn count_fitting(&self, indexes: &[usize]) -> usize {
-        let mut bytes = 0;
-        let fitting = indexes.iter().take(OPERATIONS_MAX).take_while(|index| {
-            bytes += self.rows[**index].request_bytes;
-            bytes <= BODY_BYTES_MAX
-        });
-        fitting.count().max(1)
-    }
-
-    pub(super) fn entry(&self, index: usize) -> Result<Entry, Failure> {
-        Ok(self.entries(&[index])?.swap_remove(0))
-    }
-
-    /// Reads entries from the saved file, with one system call for adjacent ones.
-    pub(super) fn entries(&self, indexes: &[usize]) -> Result<Vec<Entry>, Failure> {
-        let read = || {
-            let mut entries = Vec::with_capacity(indexes.len());
-            for run in indexes.chunk_by(|a, b| a + 1 == *b) {
-                let mut bytes = vec![0; run.iter().map(|index| self.rows[*index].line_bytes).sum()];
-                self.file.read_exact_at(&mut bytes, self.rows[run[0]].line_offset)?;
-                let mut parser = serde_json::Deserializer::from_slice(&bytes);
-                for _ in run {
-                    match Record::deserialize(&mut parser)? {
-                        Record::Entry(entry) => entries.push(*entry),
-                        Record::State(..) => return Err(io::Error::other("it has been edited")),
-                    }
-                }
-            }
-            Ok(entries)
-        };
-        read().map_err(|error| Failure::file("read", &self.path, error))
-    }
-}
-
-fn read_line(reader: &mut impl BufRead) -> io::Result<Vec<u8>> {
-    let mut line = Vec::new();
-    reader.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)?;
-    Ok(line)
-}
-
-fn directory(file: &Path) -> &Path {
-    file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
-}
-
-fn save_failure(path: &Path, error: io::Error) -> Failure {
-    Failure::file(
-        "create",
-        path,
-        format!("{error}. No key was changed. Pass another file to --save"),
-    )
 }

@@ -1,51 +1,52 @@
-//! Orders the rows that a unique index has refused.
+//! Orders the rows of a transaction that has to be written in parts.
 //!
 //! A row must wait for the row that holds its target value. Rows that wait for each other, as after
-//! a swap, need one transaction. The cluster enforces the index whatever this order is.
+//! a swap, need one request. The cluster enforces the index whatever this order is.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
+use hearth_client::history::KeyVersion;
 use hearth_client::indexes::IndexInfo;
-use serde_json::Value;
+use hearthdb_index::IndexDefinition;
 
 use super::plan::Plan;
-use crate::commands::kv::export_format::Line;
 use crate::support::failure::Failure;
 
-/// Divides `rows` into groups that must be written atomically, in the order in which to write them.
+/// Divides `edits` into groups that must be written atomically, in the order in which to write them.
+/// The edits of a key stay together, and in order.
 pub(super) fn order(
     plan: &Plan,
-    rows: &[usize],
+    edits: &[usize],
     indexes: &[IndexInfo],
 ) -> Result<Vec<Vec<usize>>, Failure> {
+    let (mut rows, mut row_of_key) = (Vec::<Vec<usize>>::new(), HashMap::new());
+    for edit in edits {
+        let row = *row_of_key.entry(&plan.edits[*edit].key).or_insert(rows.len());
+        rows.resize(row_of_key.len(), Vec::new());
+        rows[row].push(*edit);
+    }
+    let definitions = indexes.iter().flat_map(|index| index.name.parse::<IndexDefinition>());
+    let unique = Vec::from_iter(definitions.filter(IndexDefinition::is_unique));
     let hasher = RandomState::new();
-    let terms = |key: &str, line: Option<Line>| -> Vec<u64> {
-        // A value that is not JSON is in no index.
-        let text = line.and_then(|line| line.text).unwrap_or_default();
-        let row = serde_json::from_str(&text).unwrap_or(Value::Null);
-        let hash = |name: &str| Some(hasher.hash_one((name, unique_fields(name, key, &row)?)));
-        indexes.iter().filter_map(|index| hash(&index.name)).collect()
+    let terms = |key: &str, version: Option<KeyVersion>| -> Vec<u64> {
+        let hash = |index: &IndexDefinition| {
+            let term = index.term(version.as_ref()?.bytes()).ok()??;
+            Some(hasher.hash_one((index.name(), term)))
+        };
+        unique.iter().filter(|index| key.starts_with(index.prefix())).filter_map(hash).collect()
     };
     let (mut holders, mut wanted) = (HashMap::new(), Vec::new());
-    for (node, row) in rows.iter().enumerate() {
-        let entry = plan.entry(*row)?;
-        holders.extend(terms(&entry.key, entry.current).into_iter().map(|term| (term, node)));
-        wanted.push(terms(&entry.key, entry.target));
+    for (row, edits) in rows.iter().enumerate() {
+        let (first, last) = (plan.values(edits[0])?, plan.values(edits[edits.len() - 1])?);
+        holders.extend(terms(&first.key, first.current).into_iter().map(|term| (term, row)));
+        wanted.push(terms(&last.key, last.target));
     }
     let waits_for = wanted
         .iter()
         .map(|terms| terms.iter().filter_map(|term| holders.get(term).copied()).collect());
-    let mut groups = components(waits_for.collect());
-    groups.iter_mut().flatten().for_each(|node| *node = rows[*node]);
-    Ok(groups)
-}
-
-/// Returns the fields of `row` that must be unique in the index with this name, if there are any.
-fn unique_fields<'a>(index: &str, key: &str, row: &'a Value) -> Option<Vec<&'a Value>> {
-    let (_, fields) = index.rsplit_once(":unique:").filter(|(table, _)| key.starts_with(table))?;
-    let field = |path: &str| path.split('.').try_fold(row, |value, name| value.get(name));
-    fields.split(',').map(|path| field(path).filter(|value| !value.is_null())).collect()
+    let groups = components(waits_for.collect()).into_iter();
+    Ok(groups.map(|group| group.iter().flat_map(|row| &rows[*row]).copied().collect()).collect())
 }
 
 /// Returns the strongly connected components of a graph, each after all that it has an edge to

@@ -1,179 +1,455 @@
 //! The conditional writes of a revert.
 //!
-//! A transaction is one command, whereas a batch needs a command for each conditional write. Keys
-//! are therefore sent as a transaction first, and as a batch only if that is refused.
+//! One request makes as many steps as fit into a transaction, and writes each key once. A request that
+//! is refused is halved, until the step that causes it is found and kept.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::collections::{HashMap, HashSet, VecDeque};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use futures_util::future::join_all;
-use hearth_client::batch::Operation;
+use bytes::Bytes;
+use hearth_client::batch::BODY_BYTES_MAX;
 use hearth_client::client::Client;
 use hearth_client::error::Code;
+use hearth_client::history::{KeyVersion, RevertedTransaction};
 use hearth_client::idempotency::IdempotencyKey;
-use hearth_client::kv::Condition;
-use hearth_client::txn::{self, Op, Txn};
+use hearth_client::list::ListOptions;
+use hearth_client::txn::{Condition, Op, Txn};
+use hearthdb_api::changes::REVERT_KEY;
+use hearthdb_api::limits::TRANSACTION_WRITES_MAX;
 
-use super::plan::{Plan, State};
+use super::plan::{Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;
-use crate::commands::kv::export_format::Line;
+use crate::commands::kv::changes::ChangeStream;
 use crate::support::failure::Failure;
-use crate::support::import::{progress_bar, without_idempotency_key, write_batch, write_failure};
+use crate::support::import::{progress_bar, without_idempotency_key};
 use crate::support::output::Output;
 
-/// Maximum number of requests in flight. They share one sync of the file.
-const REQUESTS_MAX: usize = 4;
-/// Interval of the lines that replace the progress bar without a terminal.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The errors of a transaction that may not apply to all of its keys.
-const REFUSALS: [Code; 4] =
-    [Code::Duplicate, Code::InvalidBody, Code::BodyTooLarge, Code::ResultTooLarge];
+/// Maximum number of keys in a request. Two operations are for [`REVERT_KEY`].
+const KEYS_MAX: usize = TRANSACTION_WRITES_MAX - 2;
+/// Maximum number of steps in a request, and the size of the list that names them, in Base64.
+const STEPS_MAX: usize = 2000;
+const STEP_LIST_BYTES_MAX: usize = 96 * STEPS_MAX;
+/// Intervals at which the progress is shown: in a bar, or without a terminal in lines.
+const BAR_INTERVAL: Duration = Duration::from_millis(200);
+const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Indexes of entries, and their new states.
-type States = Vec<(usize, State)>;
+/// The keys whose earlier changes must be kept.
+#[derive(Default)]
+pub(super) struct Blocks {
+    /// The first step that each key affects, and the revision that is kept, if it is known.
+    keys: HashMap<Arc<str>, (usize, Option<u64>)>,
+}
 
-/// Writes the unfinished keys of a saved plan.
+impl Blocks {
+    pub(super) fn add(&mut self, key: &Arc<str>, step: usize, revision: Option<u64>) {
+        let block = self.keys.entry(Arc::clone(key)).or_insert((step, revision));
+        *block = (*block).min((step, revision));
+    }
+
+    /// Excludes the edits of `step` whose keys are blocked, and unless the plan is by key, the others.
+    pub(super) fn exclude(&mut self, plan: &mut Plan, step: usize) {
+        let mut is_kept = false;
+        for edit in &plan.steps[step].edits {
+            let edit = &mut plan.edits[*edit];
+            let block = self.keys.get(&edit.key).filter(|(first_step, _)| *first_step <= step);
+            if let Some((_, revision)) = block.filter(|_| edit.is_pending()) {
+                edit.exclusion = Some(Exclusion::Overwritten(*revision));
+                is_kept = true;
+            }
+        }
+        if is_kept && !plan.header.request.by_key {
+            let edits = plan.steps[step].edits.clone();
+            self.keep(plan, &Unit { step, edits }, Exclusion::Transaction);
+        }
+    }
+
+    /// Excludes the pending edits of `unit`, and blocks their keys for the later steps.
+    fn keep(&mut self, plan: &mut Plan, unit: &Unit, exclusion: Exclusion) {
+        for edit in &unit.edits {
+            let edit = &mut plan.edits[*edit];
+            if edit.is_pending() {
+                edit.exclusion = Some(exclusion);
+                self.add(&edit.key, unit.step + 1, Some(plan.steps[unit.step].revision));
+            }
+        }
+    }
+}
+
+/// Edits of one step that are made together or not at all.
+#[derive(Clone)]
+struct Unit {
+    step: usize,
+    edits: Vec<usize>,
+}
+
+/// The units of one request.
+#[derive(Default)]
+struct Batch {
+    units: Vec<Unit>,
+    keys: HashMap<Arc<str>, usize>,
+    /// The sum of the sizes in `keys`.
+    bytes: usize,
+}
+
+impl Batch {
+    /// Adds `unit`, or returns it if it does not fit. The first unit is added in any case.
+    fn add(&mut self, plan: &Plan, unit: Unit) -> Result<(), Unit> {
+        let edits = unit.edits.iter().map(|edit| &plan.edits[*edit]);
+        let sizes =
+            HashMap::<_, _>::from_iter(edits.map(|it| (Arc::clone(&it.key), it.request_bytes)));
+        // The last edit of a key replaces the earlier ones.
+        let replaced = Vec::from_iter(sizes.keys().filter_map(|key| self.keys.get(key).copied()));
+        let bytes = self.bytes + sizes.values().sum::<usize>() - replaced.iter().sum::<usize>();
+        let keys = self.keys.len() + sizes.len() - replaced.len();
+        if !self.units.is_empty() && !fits(keys, bytes) {
+            return Err(unit);
+        }
+        self.units.push(unit);
+        self.keys.extend(sizes);
+        self.bytes = bytes;
+        Ok(())
+    }
+}
+
+fn fits(keys: usize, bytes: usize) -> bool {
+    keys <= KEYS_MAX && bytes + STEP_LIST_BYTES_MAX <= BODY_BYTES_MAX
+}
+
+/// Returns whether one request can make all edits of `step`.
+fn is_atomic(plan: &Plan, step: usize) -> bool {
+    let edits = &plan.steps[step].edits;
+    let bytes = edits.iter().map(|edit| plan.edits[*edit].request_bytes).sum();
+    edits.len() == 1 || fits(edits.len(), bytes)
+}
+
+struct Writer<'a, 'o> {
+    plan: &'a mut Plan,
+    client: &'a Client,
+    output: &'a mut Output<'o>,
+    blocks: Blocks,
+    /// Whether the requests put [`REVERT_KEY`].
+    names_steps: bool,
+}
+
+/// Makes the pending edits of a saved plan.
 pub(super) async fn apply(
     plan: &mut Plan,
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let indexes = plan.unfinished();
-    let bar = progress_bar(indexes.len() as u64, "keys");
-    let (mut rest, mut reported) = (&indexes[..], Instant::now());
-    while !rest.is_empty() {
-        let mut chunks = Vec::new();
-        while !rest.is_empty() && chunks.len() < REQUESTS_MAX {
-            chunks.extend(rest.split_off(..plan.count_fitting(rest)));
-        }
-        plan.mark_sent(chunks.concat())?;
-        let requests = chunks.iter().map(async |chunk| {
-            let writes = Writes::load(plan, chunk)?;
-            match writes.send_together(client).await? {
-                Some(states) => Ok(states),
-                None => writes.send_separately(client).await,
+    let count_done = |plan: &Plan| plan.edits.iter().filter(|edit| edit.is_done).count() as u64;
+    let mut steps = VecDeque::from_iter(plan.open_steps());
+    let total = plan.steps.iter().flat_map(|step| &step.edits);
+    let total = total.filter(|edit| plan.edits[**edit].exclusion.is_none()).count() as u64;
+    let bar = progress_bar(total, "changes");
+    let interval = if bar.is_hidden() { LINE_INTERVAL } else { BAR_INTERVAL };
+    let mut reported = Instant::now();
+    let mut writer = Writer { plan, client, output, blocks: Blocks::default(), names_steps: true };
+    // The units that come before the remaining steps.
+    let mut units = VecDeque::new();
+    let mut units_max = STEPS_MAX;
+    while !units.is_empty() || !steps.is_empty() {
+        let batch = writer.next_batch(&mut units, &mut steps, units_max);
+        match &batch[..] {
+            [] => {
+                if let Some(step) = steps.pop_front() {
+                    units = writer.write_large(step).await?;
+                }
             }
-        });
-        for states in join_all(requests).await {
-            plan.set_states(&states?)?;
+            all => match (writer.send(all, false).await?, all) {
+                (Ok(()), _) => units_max = STEPS_MAX.min(2 * units_max),
+                (Err(exclusion), [unit]) => {
+                    for part in writer.split_or_keep(unit, exclusion).await?.into_iter().rev() {
+                        units.push_front(part);
+                    }
+                }
+                (Err(_), _) => {
+                    units_max = all.len() / 2;
+                    batch.into_iter().rev().for_each(|unit| units.push_front(unit));
+                }
+            },
         }
-        bar.set_position((indexes.len() - rest.len()) as u64);
-        if bar.is_hidden() && reported.elapsed() >= PROGRESS_INTERVAL {
-            output.note(&format!("{} of {} keys", bar.position(), indexes.len()));
+        if reported.elapsed() >= interval {
+            bar.set_position(count_done(writer.plan));
+            if bar.is_hidden() {
+                writer.output.note(&format!("{} of {total} changes", bar.position()));
+            }
             reported = Instant::now();
-        }
-    }
-    drop(bar);
-    retry_duplicates(plan, client).await
-}
-
-/// Writes the rows whose unique values were still held by other rows of the plan. Halves the groups
-/// until they fit into a transaction and it succeeds.
-async fn retry_duplicates(plan: &mut Plan, client: &Client) -> Result<(), Failure> {
-    let duplicates = plan.select(|state| state == State::Duplicate);
-    if duplicates.is_empty() {
-        return Ok(());
-    }
-    let bar = progress_bar(duplicates.len() as u64, "rows with unique values");
-    let groups = unique::order(plan, &duplicates, &client.indexes().await?)?;
-    let mut stack = vec![&groups[..]];
-    while let Some(groups) = stack.pop() {
-        let indexes = groups.concat();
-        if plan.count_fitting(&indexes) == indexes.len() {
-            let writes = Writes::load(plan, &indexes)?;
-            plan.mark_sent(indexes.clone())?;
-            let mut states = writes.send_together(client).await?;
-            if states.is_none() && groups.len() == 1 {
-                states = Some(writes.send_separately(client).await?);
-            }
-            if let Some(states) = states {
-                plan.set_states(&states)?;
-                bar.inc(indexes.len() as u64);
-                continue;
-            }
-        }
-        if groups.len() > 1 {
-            let (first, second) = groups.split_at(groups.len() / 2);
-            stack.extend([second, first]);
         }
     }
     Ok(())
 }
 
-/// The writes of one request.
-#[derive(Default)]
-struct Writes {
-    /// One condition and one operation for each of `indexes`.
-    txn: Txn,
-    indexes: Vec<usize>,
-    /// The entries whose TTL has passed since the plan was made.
-    expired: States,
+impl Writer<'_, '_> {
+    /// Takes the units for a request. It ends before a step that is too large for one.
+    fn next_batch(
+        &mut self,
+        units: &mut VecDeque<Unit>,
+        steps: &mut VecDeque<usize>,
+        units_max: usize,
+    ) -> Vec<Unit> {
+        let mut batch = Batch::default();
+        let mut checked_step = None;
+        while batch.units.len() < units_max {
+            let plan = &mut *self.plan;
+            let next = units.pop_front().or_else(|| {
+                let step = steps.pop_front_if(|step| is_atomic(plan, *step))?;
+                Some(Unit { step, edits: plan.steps[step].edits.clone() })
+            });
+            let Some(mut unit) = next else { break };
+            if checked_step.replace(unit.step) != Some(unit.step) {
+                self.blocks.exclude(plan, unit.step);
+            }
+            unit.edits.retain(|edit| plan.edits[*edit].is_pending());
+            if !unit.edits.is_empty()
+                && let Err(unit) = batch.add(plan, unit)
+            {
+                units.push_front(unit);
+                break;
+            }
+        }
+        batch.units
+    }
+
+    /// Returns the smallest parts of `unit` that can be written alone, in order.
+    async fn split(&self, unit: &Unit) -> Result<Vec<Unit>, Failure> {
+        let groups = unique::order(self.plan, &unit.edits, &self.client.indexes().await?)?;
+        Ok(groups.into_iter().map(|edits| Unit { step: unit.step, edits }).collect())
+    }
+
+    /// Handles the refusal of `unit`, and returns the parts to try instead.
+    async fn split_or_keep(&mut self, unit: &Unit, cause: Exclusion) -> Result<Vec<Unit>, Failure> {
+        if self.plan.header.request.by_key && unit.edits.len() > 1 {
+            let parts = self.split(unit).await?;
+            if parts.len() > 1 {
+                return Ok(parts);
+            }
+        }
+        self.blocks.keep(self.plan, unit, cause);
+        Ok(Vec::new())
+    }
+
+    /// Handles a step that is too large for a request. If the plan is by key, returns its parts.
+    /// Otherwise writes them, and takes them back if one is refused.
+    async fn write_large(&mut self, step: usize) -> Result<VecDeque<Unit>, Failure> {
+        self.blocks.exclude(self.plan, step);
+        let mut whole = Unit { step, edits: self.plan.steps[step].edits.clone() };
+        whole
+            .edits
+            .retain(|edit| self.plan.edits[*edit].is_done || self.plan.edits[*edit].is_pending());
+        let parts = self.split(&whole).await?;
+        if self.plan.header.request.by_key {
+            return Ok(parts.into());
+        }
+        let mut refusal =
+            self.plan.is_kept(&self.plan.steps[step]).then_some(Exclusion::Transaction);
+        let mut batches = self.batches(parts.iter(), false).into_iter();
+        while refusal.is_none()
+            && let Some(batch) = batches.next()
+        {
+            refusal = self.send(&batch, false).await?.err();
+        }
+        if let Some(cause) = refusal {
+            for batch in self.batches(parts.iter().rev(), true) {
+                // Rows that a client has written meanwhile stay, and the report shows the split.
+                _ = self.send(&batch, true).await?;
+            }
+            self.blocks.keep(self.plan, &whole, cause);
+        }
+        Ok(VecDeque::new())
+    }
+
+    /// Divides those of `units` that are done, or else those that are not, into requests.
+    fn batches<'u>(&self, units: impl Iterator<Item = &'u Unit>, is_done: bool) -> Vec<Vec<Unit>> {
+        let (mut batches, mut batch) = (Vec::new(), Batch::default());
+        for unit in units.filter(|unit| self.plan.edits[unit.edits[0]].is_done == is_done) {
+            let mut rest = batch.add(self.plan, unit.clone());
+            while let Err(unit) = rest {
+                batches.push(std::mem::take(&mut batch).units);
+                rest = batch.add(self.plan, unit);
+            }
+        }
+        batches.extend(Some(batch.units).filter(|units| !units.is_empty()));
+        batches
+    }
+
+    /// Makes all edits of `units` or takes them back, or else changes nothing and returns why.
+    async fn send(
+        &mut self,
+        units: &[Unit],
+        is_rollback: bool,
+    ) -> Result<Result<(), Exclusion>, Failure> {
+        let mut edits = Vec::new();
+        for unit in units {
+            let start = edits.len();
+            edits.extend(&unit.edits);
+            if is_rollback {
+                edits[start..].reverse();
+            }
+        }
+        let write = Write { edits, is_rollback, time_ms: now_ms() };
+        let mut txn = to_txn(self.plan, &write)?;
+        self.plan.record(Record::Sending(write))?;
+        self.plan.file.sync()?;
+        let result = loop {
+            let marker = self.names_steps.then(|| self.marker(units, is_rollback));
+            let marker = marker.into_iter().flatten();
+            txn.then.splice(..0, marker);
+            match self.client.txn(&txn, Some(&IdempotencyKey::random())).await {
+                // The keys themselves may be allowed, and may free space.
+                Err(error)
+                    if self.names_steps
+                        && (error.has_code(Code::Forbidden)
+                            || error.has_code(Code::StorageFull)) =>
+                {
+                    self.output.note(&format!(
+                        "cannot write {REVERT_KEY}, so a later revert will take this one's writes \
+                         for those of a client: {error}"
+                    ));
+                    self.names_steps = false;
+                    txn.then.drain(..2);
+                }
+                result => break result,
+            }
+        };
+        let outcome = match result {
+            Ok(result) if result.succeeded => Ok(result.revision),
+            Ok(_) => Err(Exclusion::Overwritten(None)),
+            Err(error) if error.has_code(Code::Duplicate) => Err(Exclusion::Duplicate),
+            Err(error)
+                if error.has_code(Code::InvalidBody) || error.has_code(Code::BodyTooLarge) =>
+            {
+                Err(Exclusion::Invalid)
+            }
+            Err(error) => return Err(without_idempotency_key(error)),
+        };
+        self.plan.record(Record::Sent(outcome.ok()))?;
+        self.plan.file.flush()?;
+        Ok(outcome.map(drop))
+    }
+
+    /// Returns the operations that name the transactions of `units` in the history, and leave no key.
+    fn marker(&self, units: &[Unit], is_rollback: bool) -> [Op; 2] {
+        let reverted = units.chunk_by(|a, b| a.step == b.step).map(|units| {
+            let step = &self.plan.steps[units[0].step];
+            let edits = units.iter().map(|unit| unit.edits.len()).sum();
+            RevertedTransaction {
+                revision: step.revision,
+                is_redone: self.plan.header.is_redo != is_rollback,
+                is_partial: !self.plan.is_whole(step, edits),
+            }
+        });
+        let json = serde_json::json!(Vec::from_iter(reverted)).to_string();
+        let put = Op::put(REVERT_KEY.to_owned(), json.into(), None, None, None);
+        [put, Op::Delete { key: REVERT_KEY.to_owned() }]
+    }
 }
 
-impl Writes {
-    fn load(plan: &Plan, indexes: &[usize]) -> Result<Self, Failure> {
-        let (mut writes, now) = (Self::default(), SystemTime::now());
-        for (&index, entry) in indexes.iter().zip(plan.entries(indexes)?) {
-            let key = entry.key.clone();
-            writes.txn.then.push(match entry.target {
-                None => Op::Delete { key },
-                Some(line) => {
-                    let put = Line { key: Some(key), ..line }.into_entry();
-                    let put = put.map_err(|error| Failure::file("read", &plan.path, error))?;
-                    let ttl = put.expires_at.map(|at| at.duration_since(now).unwrap_or_default());
-                    if ttl == Some(Duration::ZERO) {
-                        writes.expired.push((index, State::Expired));
-                        continue;
-                    }
-                    Op::put(put.key, put.value.into(), put.content_type, ttl, None)
-                }
-            });
-            writes.txn.conditions.push(txn::Condition {
-                key: entry.key,
-                revision: entry.current.is_some().then_some(entry.revision),
-                exists: entry.current.is_none().then_some(false),
-                ..txn::Condition::default()
-            });
-            writes.indexes.push(index);
-        }
-        Ok(writes)
-    }
-
-    /// Applies all writes, or returns `None` and applies none.
-    async fn send_together(&self, client: &Client) -> Result<Option<States>, Failure> {
-        let mut states = self.expired.clone();
-        if self.indexes.is_empty() {
-            return Ok(Some(states));
-        }
-        match client.txn(&self.txn, Some(&IdempotencyKey::random())).await {
-            Ok(result) => {
-                let done = State::Done(result.revision);
-                states.extend(self.indexes.iter().map(|index| (*index, done)));
-                Ok(result.succeeded.then_some(states))
-            }
-            Err(error) if REFUSALS.iter().any(|code| error.has_code(*code)) => Ok(None),
-            Err(error) => Err(without_idempotency_key(error)),
-        }
-    }
-
-    async fn send_separately(self, client: &Client) -> Result<States, Failure> {
-        let Txn { conditions, then, .. } = self.txn;
-        let operations = then.into_iter().zip(&conditions).map(|(op, condition)| {
-            Operation::from(op)
-                .only_if(condition.revision.map_or(Condition::Absent, Condition::Revision))
+/// Returns each key of `write` with the version that it gets, whose TTL counts from the write.
+fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>)>, Failure> {
+    let mut seen = HashSet::new();
+    let last_edits = write.edits.iter().rev().filter(|edit| seen.insert(&plan.edits[**edit].key));
+    let targets = last_edits.map(|edit| {
+        let values = plan.values(*edit)?;
+        let version = if write.is_rollback { values.current } else { values.target };
+        let ttl_ms = plan.edits[*edit].deadline_ms(write.is_rollback).saturating_sub(write.time_ms);
+        let version = version.filter(|_| ttl_ms > 0).map(|version| KeyVersion {
+            expires_in_ms: version.expires_in_ms.map(|_| ttl_ms),
+            ..version
         });
-        let results = write_batch(client, &Vec::from_iter(operations)).await?;
-        let mut states = self.expired;
-        for ((index, result), condition) in self.indexes.into_iter().zip(results).zip(conditions) {
-            let state = match result {
-                Ok(revision) => State::Done(revision),
-                Err(problem) if problem.has_code(Code::PreconditionFailed) => State::Kept,
-                Err(problem) if problem.has_code(Code::KeyNotFound) => State::Kept,
-                Err(problem) if problem.has_code(Code::Duplicate) => State::Duplicate,
-                Err(problem) if problem.has_code(Code::InvalidBody) => State::Invalid,
-                Err(problem) => return Err(write_failure(&condition.key, problem)),
-            };
-            states.push((index, state));
-        }
-        Ok(states)
+        Ok((values.key, version))
+    });
+    targets.collect()
+}
+
+fn to_txn(plan: &Plan, write: &Write) -> Result<Txn, Failure> {
+    let mut txn = Txn::default();
+    for (key, target) in targets(plan, write)? {
+        let revision = plan.key_revisions.get(&*key).copied().flatten();
+        let exists = revision.is_none().then_some(false);
+        txn.conditions.push(Condition {
+            key: key.clone(),
+            revision,
+            exists,
+            ..Condition::default()
+        });
+        txn.then.push(match target {
+            None => Op::Delete { key },
+            Some(version) => {
+                let value = Bytes::copy_from_slice(version.bytes());
+                let ttl = version.expires_in_ms.map(Duration::from_millis);
+                Op::put(key, value, version.content_type, ttl, None)
+            }
+        });
     }
+    Ok(txn)
+}
+
+/// Finds out whether the last request of an interrupted run was applied.
+pub(super) async fn resolve_last_request(plan: &mut Plan, client: &Client) -> Result<(), Failure> {
+    let Some(write) = &plan.last_write else {
+        return Ok(());
+    };
+    let mut targets = HashMap::from_iter(targets(plan, write)?);
+    // The delete of a missing key is not a change.
+    targets.retain(|key, target| target.is_some() || plan.key_revisions[key.as_str()].is_some());
+    let revision = match find_in_history(plan, &targets, client).await {
+        Err(Failure::Client(error)) if error.has_code(Code::Compacted) => {
+            find_in_keys(plan, &targets, client).await?
+        }
+        found => found?,
+    };
+    plan.record(Record::Sent(revision))
+}
+
+/// Returns the revision that has made all changes in `targets`.
+async fn find_in_history(
+    plan: &Plan,
+    targets: &HashMap<String, Option<KeyVersion>>,
+    client: &Client,
+) -> Result<Option<u64>, Failure> {
+    let after = plan.own_revisions.last().map_or(plan.header.revision, |revision| *revision);
+    let mut stream = ChangeStream::new(plan.header.scope.ranges(), Some(after), None);
+    let (mut revision, mut matches) = (0, 0);
+    while let Some((_, part)) = stream.next(client).await? {
+        if part.revision != revision {
+            (revision, matches) = (part.revision, 0);
+        }
+        for change in &part.changes {
+            let target = targets.get(&change.key).map(|it| it.as_ref().map(KeyVersion::bytes));
+            matches += usize::from(target == Some(change.after.as_ref().map(KeyVersion::bytes)));
+        }
+        if matches > 0 && matches >= targets.len() {
+            return Ok(Some(revision));
+        }
+    }
+    Ok(None)
+}
+
+/// Like [`find_in_history`], but misses a write if a client has changed one of its keys since. Its steps
+/// are then reported as kept.
+async fn find_in_keys(
+    plan: &Plan,
+    targets: &HashMap<String, Option<KeyVersion>>,
+    client: &Client,
+) -> Result<Option<u64>, Failure> {
+    let (mut put_revision, mut read_revision) = (None, None);
+    for (key, target) in targets {
+        let mut page = client.kv_list(&ListOptions { values: true, ..only_key(key) }).await?;
+        read_revision = Some(page.revision);
+        let is_applied = match (page.items.pop(), target) {
+            (None, None) => true,
+            (Some(item), Some(target)) => {
+                Some(item.revision) > plan.key_revisions[key.as_str()]
+                    && item.revision == *put_revision.get_or_insert(item.revision)
+                    && item.value.as_deref() == Some(target.bytes())
+            }
+            _ => false,
+        };
+        if !is_applied {
+            return Ok(None);
+        }
+    }
+    Ok(put_revision.or(read_revision))
 }
