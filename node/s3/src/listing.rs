@@ -12,8 +12,8 @@ pub const PREFIX: &str = "hearth-";
 /// The file name suffix of scheduled backups.
 pub const SUFFIX: &str = ".backup";
 /// The error message for a directory or prefix that contains no backup.
-pub(crate) const NO_BACKUP_MESSAGE: &str =
-    "it is not a backup and contains no file named hearth-*.backup. Check the path or URL";
+pub(crate) const NO_BACKUP_MESSAGE: &str = "it is not a backup and contains no file named hearth-*.backup. Check the path or URL, or \
+     choose a file with `hearth backup list`";
 /// Maximum number of backups that an error message lists.
 const CANDIDATES_MAX: usize = 10;
 

@@ -73,6 +73,9 @@ impl BeforeArgs {
         let Some(before) = self.before else {
             return Ok(path);
         };
+        if path.is_file() {
+            return Err(Failure::Usage("--before needs a directory instead of a file".to_owned()));
+        }
         let backups = list(&path, output).await?;
         let chosen = last_before(&backups, before).map_err(|it| Failure::file("use", &path, it))?;
         output.note(&format!("using {}, taken at {}", chosen.path, format_taken(&chosen.header)));

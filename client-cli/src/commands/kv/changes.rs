@@ -35,7 +35,7 @@ pub struct Changes {
     #[arg(long, value_name = "TIME|REVISION", default_value = "1h", value_parser = Moment::or_age)]
     since: Moment,
     /// List the changes up to this time or revision [default: now]
-    #[arg(long, value_name = "TIME|REVISION", value_parser = Moment::or_age)]
+    #[arg(long, requires = "since", value_name = "TIME|REVISION", value_parser = Moment::or_age)]
     until: Option<Moment>,
     /// Count the changes by minute and table, instead of listing them
     #[arg(long)]
@@ -208,16 +208,15 @@ async fn print_summary(
     loop {
         let page = client.kv_change_summary(&keys).await.map_err(explain_old_node)?;
         for more in page.items {
-            let count = counts.entry((more.minute.clone(), more.table.clone())).or_default();
-            *count = ChangeCount {
-                first_revision: if count.transactions == 0 { &more } else { &*count }
-                    .first_revision,
-                transactions: count.transactions + more.transactions,
-                created: count.created + more.created,
-                updated: count.updated + more.updated,
-                deleted: count.deleted + more.deleted,
-                ..more
+            let Some(count) = counts.get_mut(&(more.minute.clone(), more.table.clone())) else {
+                counts.insert((more.minute.clone(), more.table.clone()), more);
+                continue;
             };
+            count.last_revision = more.last_revision;
+            count.transactions += more.transactions;
+            count.created += more.created;
+            count.updated += more.updated;
+            count.deleted += more.deleted;
         }
         let Some(next) = page.next else { break };
         (keys.after, keys.revision) = (Some(next), Some(page.revision));

@@ -18,7 +18,7 @@ use crate::support::output::Output;
 )]
 pub struct Hold {
     /// Time from now on for which to hold it, up to 30 days. This replaces an earlier hold
-    #[arg(long = "for", value_name = "TIME", default_value = "24h", value_parser = duration::parse_long)]
+    #[arg(long = "for", value_name = "DURATION", default_value = "24h", value_parser = duration::parse_long)]
     duration: Duration,
     /// End the hold
     #[arg(long, conflicts_with = "duration")]

@@ -232,8 +232,9 @@ struct ChangeCounter {
     /// The prefixes of the declared and the indexed tables.
     tables: BTreeSet<Key>,
     clock: HistoryClock,
-    /// The revision and the minute of the last change.
-    last: (u64, u64),
+    /// The revision of the last change, and its minute since the Unix epoch.
+    revision: u64,
+    minute: u64,
     counts: BTreeMap<(u64, Key), ChangeCount>,
 }
 
@@ -243,23 +244,23 @@ impl ChangeCounter {
         let declared = catalog.map(|(key, _)| Key::from(&key[CATALOG_PREFIX.len()..]));
         let indexed = state.indexes.iter().map(|index| index.definition.prefix().into());
         let tables = declared.chain(indexed).filter(|it| (1..=TABLE_BYTES_MAX).contains(&it.len()));
-        Self { tables: tables.collect(), clock, last: (0, 0), counts: BTreeMap::new() }
+        Self { tables: tables.collect(), clock, revision: 0, minute: 0, counts: BTreeMap::new() }
     }
 
-    /// Returns `false` instead if the page is full.
+    /// Counts `change`, or returns `false` if the page is full.
     fn add(&mut self, change: ChangeOutline<'_>) -> bool {
-        if change.revision != self.last.0 {
+        if change.revision != self.revision {
             if self.counts.len() >= COUNTS_MAX {
                 return false;
             }
             let time = self.clock.time_of(change.clock_ms.unwrap_or(0));
             let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
-            self.last = (change.revision, seconds / MINUTE_SECONDS);
+            (self.revision, self.minute) = (change.revision, seconds / MINUTE_SECONDS);
         }
         let is_full = self.counts.len() + 1 >= 2 * COUNTS_MAX;
         let table = if is_full { &[] } else { self.table_of(change.key) };
         let first = || ChangeCount { first_revision: change.revision, ..ChangeCount::default() };
-        let count = self.counts.entry((self.last.1, table.into())).or_insert_with(first);
+        let count = self.counts.entry((self.minute, table.into())).or_insert_with(first);
         count.transactions += u64::from(count.last_revision != change.revision);
         count.last_revision = change.revision;
         match change.effect {

@@ -53,8 +53,7 @@ pub(crate) struct HoldQuery {
 pub(crate) async fn hold(caller: Caller, uri: Uri) -> Result<Json<HistoryStatus>, Problem> {
     let ttl = Parameters::parse(&uri, &["ttl"])?.duration("ttl")?.unwrap_or(HOLD_DEFAULT);
     if !(Duration::from_secs(1)..=HOLD_MAX).contains(&ttl) {
-        let ttl = humantime::format_duration(ttl);
-        return Err(invalid_parameter(format!("ttl: {ttl}. Use one second to 30 days")));
+        return Err(invalid_parameter(format!("ttl: {ttl:?}. Use one second to 30 days")));
     }
     set_hold(&caller, ttl).await
 }

@@ -23,9 +23,9 @@ const FOLDER_BYTES_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct ListSummary {
     /// Prefixes that cover the deleted keys, each with the first revision that created one of them.
+    /// The empty prefix stands for all keys that have no other.
     folders: BTreeMap<Key, u64>,
-    /// The lowest address of a replaced value.
-    replaced_address: Option<u64>,
+    lowest_replaced_address: Option<u64>,
 }
 
 impl ListSummary {
@@ -39,7 +39,7 @@ impl ListSummary {
             *first = (*first).min(*created_revision);
         }
         let addresses = index.replaced_values.iter().map(|(_, value)| value.address);
-        Self { folders, replaced_address: addresses.min() }
+        Self { folders, lowest_replaced_address: addresses.min() }
     }
 
     /// Returns whether a deleted key may be in `range`, and have been created by `revision`.
@@ -50,7 +50,7 @@ impl ListSummary {
     }
 
     pub(super) fn has_replaced_value_before(&self, address: u64) -> bool {
-        self.replaced_address.is_some_and(|lowest| lowest < address)
+        self.lowest_replaced_address.is_some_and(|lowest| lowest < address)
     }
 }
 

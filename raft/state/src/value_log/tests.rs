@@ -1,3 +1,4 @@
+use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -11,8 +12,7 @@ use super::*;
 use crate::codec;
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
-use crate::mvcc::changes::ChangeReader;
-use crate::mvcc::changes::recreate_lists;
+use crate::mvcc::changes::{ChangeReader, recreate_lists};
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::storage_error::is_corruption;

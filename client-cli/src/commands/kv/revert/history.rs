@@ -10,12 +10,10 @@ use std::hash::{BuildHasher, RandomState};
 use std::ops::Range;
 
 use hearth_client::client::Client;
-use hearth_client::error::Code;
 use hearth_client::history::{Change, KeyEvent, KeyVersion, RevertedTransaction, Transaction};
 use indicatif::ProgressBar;
 
 use super::plan::{Exclusion, Plan, Record, Step, Values, now_ms};
-use super::write::Blocks;
 use crate::commands::kv::changes::{ChangeStream, describe_others};
 use crate::support::failure::Failure;
 use crate::support::output::{Output, progress_style};
@@ -36,8 +34,9 @@ struct KeyChange {
     key: usize,
     /// The edit that undoes it, if it is selected and has changed something.
     edit: Option<usize>,
-    /// The hashes of the content before and after it.
-    contents: [Option<u64>; 2],
+    /// The hashes of the content, as in [`KeyState::content`].
+    before: Option<u64>,
+    after: Option<u64>,
     may_expire: bool,
     is_live: bool,
     /// A reason for keeping it that does not depend on other changes.
@@ -115,8 +114,8 @@ pub(super) async fn add_steps(
     }
     if let Some(revision) = selected_reverts.first() {
         output.note(&format!(
-            "this also undoes an earlier revert (revision {revision}). What that had undone from \
-             before revision {} comes back",
+            "revision {revision} is from an earlier revert, and is undone too. That can bring back bad \
+             values from before revision {}",
             header.to + 1
         ));
     }
@@ -126,6 +125,10 @@ pub(super) async fn add_steps(
             "earlier reverts have already undone {}. If one went back too far, --undo it first",
             format_count(undone, "selected transaction")
         ));
+    } else if plan.steps.is_empty() && header.request.to.is_some() {
+        output.note(
+            "no transaction is selected. Check the prefix, and that --to is before the mistake",
+        );
     }
     Ok(())
 }
@@ -180,8 +183,8 @@ impl History {
             None => return Ok(()),
         };
         let hash = |it: &KeyVersion| self.hasher.hash_one((it.bytes(), &it.content_type));
-        let contents = [&before, &after].map(|version| version.as_ref().map(hash));
-        self.keys[key] = KeyState { changed_at: open.number, content: contents[1] };
+        let [before_hash, after_hash] = [&before, &after].map(|version| version.as_ref().map(hash));
+        self.keys[key] = KeyState { changed_at: open.number, content: after_hash };
         if !open.reverts.is_empty() {
             open.written_keys.insert(key);
             return Ok(());
@@ -194,7 +197,8 @@ impl History {
         self.changes.push(KeyChange {
             key,
             edit: is_edit.then_some(plan.edits.len()),
-            contents,
+            before: before_hash,
+            after: after_hash,
             may_expire: after.iter().any(|it| it.expires_in_ms.or(it.session).is_some()),
             is_live: true,
             exclusion: match binary_name {
@@ -258,7 +262,7 @@ impl History {
             let edited = all.iter().rev().filter(|change| change.edit.is_some());
             // A write without the mark of a revert may have brought the value back.
             let is_back =
-                |it: &KeyChange| blocked_by[it.key].is_some() && contents[it.key] == it.contents[1];
+                |it: &KeyChange| blocked_by[it.key].is_some() && contents[it.key] == it.after;
             let live = Vec::from_iter(edited.clone().filter(|it| it.is_live || is_back(it)));
             if live.is_empty() {
                 undone += u64::from(edited.count() > 0);
@@ -270,7 +274,7 @@ impl History {
                 let content = contents[change.key];
                 let has_expired = content.is_none() && change.may_expire;
                 // This holds even if a revert has misreported what it did.
-                let differs = content != change.contents[1] && !has_expired;
+                let differs = content != change.after && !has_expired;
                 let later =
                     blocked_by[change.key].or(differs.then_some(self.keys[change.key].changed_at));
                 let overwritten = later.map(|revision| Exclusion::Overwritten(Some(revision)));
@@ -283,12 +287,12 @@ impl History {
             for change in &live {
                 match causes[&change.key].or(is_kept.then_some(Exclusion::Transaction)) {
                     Some(exclusion) => {
-                        if exclusion != Exclusion::Session || change.contents[1].is_some() {
+                        if exclusion != Exclusion::Session || change.after.is_some() {
                             blocked_by[change.key] = Some(number);
                         }
                         exclusions.extend(change.edit.map(|edit| (edit, exclusion)));
                     }
-                    None => contents[change.key] = change.contents[0],
+                    None => contents[change.key] = change.before,
                 }
             }
             // A kept transaction also keeps the values that it wrote again.
@@ -304,49 +308,4 @@ impl History {
         }
         Ok(undone)
     }
-}
-
-/// Excludes the edits whose keys other clients have written since the last check. No condition reveals
-/// that a missing key was created and deleted again.
-pub(super) async fn exclude_later_writes(
-    plan: &mut Plan,
-    client: &Client,
-    output: &mut Output<'_>,
-) -> Result<(), Failure> {
-    if plan.pending_steps().next().is_none() {
-        return Ok(());
-    }
-    let after = plan.checked_revision;
-    let mut stream = ChangeStream::new(plan.header.scope.ranges(), Some(after), None);
-    let mut blocks = Blocks::default();
-    loop {
-        let part = match stream.next(client).await {
-            Ok(Some((_, part))) => part,
-            Ok(None) => break,
-            Err(Failure::Client(error)) if error.has_code(Code::Compacted) => {
-                output.note(&format!(
-                    "revision {after} has been compacted. Later values are still kept, but a \
-                     missing key is restored even if it was deleted again"
-                ));
-                break;
-            }
-            Err(failure) => return Err(failure),
-        };
-        let is_own = plan.own_revisions.contains(&part.revision);
-        for change in part.changes.iter().filter(|it| !is_own && it.key_base64.is_none()) {
-            let Some((key, revision)) = plan.key_revisions.get_key_value(&*change.key) else {
-                continue;
-            };
-            if change.event != KeyEvent::Expire {
-                blocks.add(key, 0, Some(part.revision));
-            } else if *revision < Some(part.revision) {
-                plan.key_revisions.insert(key.clone(), None);
-            }
-        }
-    }
-    plan.checked_revision = stream.until().unwrap_or(after);
-    for step in Vec::from_iter(plan.pending_steps()) {
-        blocks.exclude(plan, step);
-    }
-    Ok(())
 }

@@ -64,13 +64,14 @@ pub struct Revert {
     exact: bool,
     /// The last good state: a revision, 14:02 or '2030-01-31 14:02:30' in local time, an RFC 3339
     /// time, or '10m ago'
-    #[arg(long, value_name = "TIME|REVISION", requires = "prefixes")]
+    #[arg(long, value_name = "TIME|REVISION", requires = "prefixes", alias = "since")]
     to: Option<Moment>,
-    /// The end of the mistake. Later transactions are kept [default: now]
+    /// The end of the mistake. Later transactions are kept. A time must be over a second after the
+    /// last bad write [default: now]
     #[arg(long, value_name = "TIME|REVISION", conflicts_with_all = ["revision", "resume", "undo"])]
     until: Option<Moment>,
     /// Undo only the transaction of this revision. Repeat it, or separate several with commas
-    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u64).range(2..))]
+    #[arg(long, value_delimiter = ',', value_parser = parse_revision)]
     revision: Vec<u64>,
     /// Accept the later writes, and revert every other selected key, even if that splits its transaction
     #[arg(long, conflicts_with = "resume")]
@@ -120,7 +121,7 @@ impl Revert {
             }
             None => self.new_plan(request, client, output).await?,
         };
-        history::exclude_later_writes(&mut plan, client, output).await?;
+        write::exclude_later_writes(&mut plan, client, output).await?;
         if self.dry_run {
             return report::dry_run(&plan, output);
         }
@@ -128,8 +129,9 @@ impl Revert {
         if transactions > 0 {
             report::preview(&plan, output)?;
             if !self.yes {
-                confirm(&format!("Undo {}?", format_count(transactions, "transaction")))?;
-                history::exclude_later_writes(&mut plan, client, output).await?;
+                let verb = if plan.header.is_redo { "Redo" } else { "Undo" };
+                confirm(&format!("{verb} {}?", format_count(transactions, "transaction")))?;
+                write::exclude_later_writes(&mut plan, client, output).await?;
             }
             plan.save()?;
         }
@@ -269,6 +271,11 @@ impl Revert {
         let default = if self.dry_run { std::env::temp_dir().join(name) } else { name.into() };
         Plan::create(self.save.clone().unwrap_or(default), header)
     }
+}
+
+fn parse_revision(text: &str) -> Result<u64, &'static str> {
+    let revision = text.parse().ok().filter(|revision| *revision > 1);
+    revision.ok_or("expected the revision of a transaction. For a range, use --to and --until")
 }
 
 /// Fails if the plan at `path` may be left over from an earlier mistake.

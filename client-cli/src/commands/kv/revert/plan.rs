@@ -43,6 +43,7 @@ pub(super) struct Request {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Header {
     pub(super) request: Request,
+    /// That of the request, except in an undo.
     pub(super) scope: Scope,
     /// The selected transactions follow this revision, up to `until`.
     pub(super) to: u64,
@@ -57,7 +58,6 @@ pub(super) struct Header {
 
 /// The values of an edit. `None` means that the key is absent.
 #[derive(Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
 pub(super) struct Values {
     pub(super) key: String,
     pub(super) current: Option<KeyVersion>,
@@ -109,11 +109,19 @@ pub(super) struct Step {
     pub(super) is_partial: bool,
 }
 
-/// A request that makes edits, or takes them back.
+/// Whether a request makes edits, or takes them back.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Direction {
+    Forward,
+    Rollback,
+}
+
+/// A request.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Write {
     pub(super) edits: Vec<usize>,
-    pub(super) is_rollback: bool,
+    pub(super) direction: Direction,
     /// The time that decides which versions have expired, in milliseconds since the Unix epoch.
     pub(super) time_ms: u64,
 }
@@ -196,13 +204,14 @@ pub(super) fn only_key(key: &str) -> ListOptions {
 
 impl Edit {
     /// Returns the deadline of the version that a write leaves, or 0 if it is absent.
-    pub(super) fn deadline_ms(&self, is_rollback: bool) -> u64 {
-        self.deadlines_ms[usize::from(!is_rollback)]
+    pub(super) fn deadline_ms(&self, direction: Direction) -> u64 {
+        let [current_ms, target_ms] = self.deadlines_ms;
+        if direction == Direction::Forward { target_ms } else { current_ms }
     }
 
     /// Returns whether the key exists before the edit.
     pub(super) fn has_current(&self, time_ms: u64) -> bool {
-        self.deadlines_ms[0] > time_ms
+        self.deadline_ms(Direction::Rollback) > time_ms
     }
 
     pub(super) fn is_pending(&self) -> bool {
@@ -297,8 +306,8 @@ impl Plan {
                 self.own_revisions.insert(revision);
                 for edit in write.edits {
                     let edit = &mut self.edits[edit];
-                    edit.is_done = !write.is_rollback;
-                    let exists = edit.deadline_ms(write.is_rollback) > write.time_ms;
+                    edit.is_done = write.direction == Direction::Forward;
+                    let exists = edit.deadline_ms(write.direction) > write.time_ms;
                     self.key_revisions.insert(Arc::clone(&edit.key), exists.then_some(revision));
                 }
             }

@@ -1,10 +1,10 @@
 //! The output of a revert.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
-use super::plan::{Edit, Exclusion, Plan, Step, now_ms};
+use super::plan::{Direction, Edit, Exclusion, Plan, Step, now_ms};
 use crate::commands::kv::format::format_key_count;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -13,31 +13,43 @@ use crate::support::text::{escape_control_chars, format_count, quote_path, shell
 /// Maximum number of keys or transactions that are shown as examples.
 const EXAMPLES_MAX: usize = 10;
 
-/// The net effect of a plan on a key: its name in JSON, and its description.
-type Effect = (&'static str, &'static str);
-/// The effects that are planned, those that are done, and that on a key which stays absent.
-const EFFECTS: [Effect; 7] = [
-    ("restore", "to restore"),
-    ("change", "to change"),
-    ("remove", "to remove"),
-    ("restored", "restored"),
-    ("changed", "changed"),
-    ("removed", "removed"),
-    ("expired", "not restored (the old version has expired)"),
-];
-const DONE: std::ops::Range<usize> = 3..6;
-const EXPIRED: usize = 6;
+/// The net effect of a plan on a key.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Effect {
+    Restore,
+    Change,
+    Remove,
+    /// The key stays absent, because its old version has expired.
+    Expired,
+    /// The key is left to its session.
+    Session,
+}
+
+impl Effect {
+    /// Returns its name in JSON, and its description.
+    fn describe(self, is_done: bool) -> (&'static str, &'static str) {
+        match (self, is_done) {
+            (Self::Restore, false) => ("restore", "to restore"),
+            (Self::Restore, true) => ("restored", "restored"),
+            (Self::Change, false) => ("change", "to change"),
+            (Self::Change, true) => ("changed", "changed"),
+            (Self::Remove, false) => ("remove", "to remove"),
+            (Self::Remove, true) => ("removed", "removed"),
+            (Self::Expired, _) => ("expired", "not restored (the old version has expired)"),
+            (Self::Session, _) => ("session", "skipped (attached to a session)"),
+        }
+    }
+}
 
 /// What a plan does or has done.
 struct Report<'a> {
     plan: &'a Plan,
-    /// The keys that have each of the [`EFFECTS`].
-    keys: [Vec<&'a str>; EFFECTS.len()],
+    /// The keys by their effect, and by whether they have been written.
+    keys: BTreeMap<(Effect, bool), Vec<&'a str>>,
     /// The number of transactions that are undone whole.
     undone: u64,
     kept: Vec<&'a Step>,
     split: Vec<&'a Step>,
-    session_keys: Vec<&'a str>,
 }
 
 impl Exclusion {
@@ -52,9 +64,7 @@ impl Exclusion {
             }
             Self::Transaction => ("kept", "part of this transaction"),
             Self::Session => ("session", "attached to a session"),
-            Self::Duplicate => {
-                ("duplicate", "another row has taken a unique value of its transaction")
-            }
+            Self::Duplicate => ("duplicate", "a unique index refused this transaction or row"),
             Self::Invalid => ("invalid", "an index rejects an old value, or it is too large"),
             Self::Binary => ("binary", "the key is not UTF-8; use the etcd API"),
         };
@@ -64,8 +74,9 @@ impl Exclusion {
 
 impl<'a> Report<'a> {
     fn new(plan: &'a Plan) -> Self {
-        let (keys, kept, split, session_keys) = Default::default();
-        let mut report = Self { plan, keys, undone: 0, kept, split, session_keys };
+        let (keys, kept, split) = Default::default();
+        let mut report = Self { plan, keys, undone: 0, kept, split };
+        let mut session_keys = BTreeSet::new();
         // The first and the last edit of each key.
         let mut edited = BTreeMap::<&str, (&Edit, &Edit)>::new();
         for step in &plan.steps {
@@ -73,7 +84,7 @@ impl<'a> Report<'a> {
             for edit in step.edits.iter().map(|edit| &plan.edits[*edit]) {
                 match edit.exclusion {
                     None => edited.entry(&edit.key).or_insert((edit, edit)).1 = edit,
-                    Some(Exclusion::Session) => report.session_keys.push(&edit.key),
+                    Some(Exclusion::Session) => _ = session_keys.insert(&*edit.key),
                     Some(_) => has_kept = true,
                 }
                 has_undone |= edit.exclusion.is_none();
@@ -87,18 +98,19 @@ impl<'a> Report<'a> {
         }
         let now_ms = now_ms();
         for (key, (first, last)) in edited {
-            let planned = match (first.has_current(now_ms), last.deadline_ms(false)) {
+            let effect = match (first.has_current(now_ms), last.deadline_ms(Direction::Forward)) {
                 (false, 0) => continue,
-                (false, deadline_ms) if deadline_ms <= now_ms => EXPIRED,
-                (false, _) => 0,
-                (true, deadline_ms) if deadline_ms > now_ms => 1,
-                (true, _) => 2,
+                (false, deadline_ms) if deadline_ms <= now_ms => Effect::Expired,
+                (false, _) => Effect::Restore,
+                (true, deadline_ms) if deadline_ms > now_ms => Effect::Change,
+                (true, _) => Effect::Remove,
             };
-            let is_done = last.is_done && planned != EXPIRED;
-            report.keys[planned + if is_done { DONE.start } else { 0 }].push(key);
+            let is_done = last.is_done && effect != Effect::Expired;
+            report.keys.entry((effect, is_done)).or_default().push(key);
         }
-        report.session_keys.sort_unstable();
-        report.session_keys.dedup();
+        for key in session_keys {
+            report.keys.entry((Effect::Session, false)).or_default().push(key);
+        }
         report
     }
 
@@ -113,10 +125,10 @@ impl<'a> Report<'a> {
 
     fn to_json(&self) -> Value {
         let (mut counts, mut keys) = (BTreeMap::<_, usize>::new(), Vec::new());
-        let effects = EFFECTS.iter().map(|(name, _)| *name).zip(&self.keys);
-        for (index, (status, all)) in effects.chain([("session", &self.session_keys)]).enumerate() {
-            counts.extend((!all.is_empty()).then_some((status, all.len())));
-            let listed = all.iter().filter(|_| !DONE.contains(&index));
+        for (&(effect, is_done), all) in &self.keys {
+            let (status, _) = effect.describe(is_done);
+            counts.insert(status, all.len());
+            let listed = all.iter().filter(|_| !is_done);
             keys.extend(listed.map(|key| json!({"key": key, "status": status})));
         }
         for step in self.kept.iter().chain(&self.split) {
@@ -148,16 +160,18 @@ impl<'a> Report<'a> {
         let is_pending = self.plan.pending_steps().next().is_some();
         let count = |count: usize| format_count(count as u64, "transaction");
         if self.undone > 0 {
-            let verb = if is_pending { "to undo" } else { "undone" };
+            let verb = match (self.plan.header.is_redo, is_pending) {
+                (false, true) => "to undo",
+                (false, false) => "undone",
+                (true, true) => "to apply again",
+                (true, false) => "applied again",
+            };
             lines.push(format!("{} {verb}", format_count(self.undone, "transaction")));
         }
-        let effects = EFFECTS.iter().map(|(_, text)| *text).zip(&self.keys);
-        let skipped = [("skipped (attached to a session)", &self.session_keys)];
-        for (index, (text, keys)) in effects.chain(skipped).enumerate() {
-            if !keys.is_empty() {
-                lines.push(format!("{} {text}", format_key_count(keys.len() as u64)));
-            }
-            if !DONE.contains(&index) {
+        for (&(effect, is_done), keys) in &self.keys {
+            let (_, text) = effect.describe(is_done);
+            lines.push(format!("{} {text}", format_key_count(keys.len() as u64)));
+            if !is_done {
                 lines.extend(examples(keys, keys_max, "  ", |key| vec![format!("  {key}")]));
             }
         }
@@ -186,10 +200,6 @@ impl<'a> Report<'a> {
             output.json(&self.to_json())?;
         } else if self.plan.steps.is_empty() {
             output.line("nothing to revert")?;
-            if self.plan.header.request.to.is_some() {
-                output.flush()?;
-                output.note("check the prefix, and that --to is before the mistake");
-            }
         } else {
             self.lines(keys_max, usize::MAX).iter().try_for_each(|line| output.line(line))?;
         }
@@ -253,12 +263,23 @@ pub(super) fn outcome(plan: &Plan, output: &mut Output<'_>) -> Result<(), Failur
     if count == 0 {
         return Ok(());
     }
-    let is_beyond = remaining.clone().any(|step| step.beyond.is_some());
+    let count = format_count(count, "transaction");
+    let mut message = match plan.header.request.undo {
+        Some(_) => {
+            format!("{count} could not be taken back, unless an earlier --undo has done that.")
+        }
+        None => format!("{count} could not be undone, so bad values may remain."),
+    };
+    if remaining.clone().any(|step| step.beyond.is_some()) {
+        message += " Add the prefixes of the other keys that were changed.";
+    }
+    let mut exclusions = remaining.flat_map(|step| report.exclusions(step));
+    if exclusions.any(|(_, exclusion)| matches!(exclusion, Exclusion::Overwritten(_))) {
+        message += " To keep every transaction whole, first undo the later ones with --revision.";
+    }
     Err(Failure::Failed(format!(
-        "{} could not be undone, so bad values may remain. {}To accept the later writes and revert \
-         the other keys, although that splits transactions: {}",
-        format_count(count, "transaction"),
-        if is_beyond { "Add the prefixes of the other keys that were changed. " } else { "" },
+        "{message} To accept the later writes and revert the other keys, although that splits \
+         transactions: {}",
         command_by_key(plan)
     )))
 }

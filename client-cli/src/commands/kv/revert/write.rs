@@ -11,14 +11,14 @@ use bytes::Bytes;
 use hearth_client::batch::BODY_BYTES_MAX;
 use hearth_client::client::Client;
 use hearth_client::error::Code;
-use hearth_client::history::{KeyVersion, RevertedTransaction};
+use hearth_client::history::{KeyEvent, KeyVersion, RevertedTransaction};
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_api::changes::REVERT_KEY;
 use hearthdb_api::limits::TRANSACTION_WRITES_MAX;
 
-use super::plan::{Exclusion, Plan, Record, Write, now_ms, only_key};
+use super::plan::{Direction, Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;
 use crate::commands::kv::changes::ChangeStream;
 use crate::support::failure::Failure;
@@ -36,19 +36,19 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The keys whose earlier changes must be kept.
 #[derive(Default)]
-pub(super) struct Blocks {
+struct Blocks {
     /// The first step that each key affects, and the revision that is kept, if it is known.
     keys: HashMap<Arc<str>, (usize, Option<u64>)>,
 }
 
 impl Blocks {
-    pub(super) fn add(&mut self, key: &Arc<str>, step: usize, revision: Option<u64>) {
+    fn add(&mut self, key: &Arc<str>, step: usize, revision: Option<u64>) {
         let block = self.keys.entry(Arc::clone(key)).or_insert((step, revision));
         *block = (*block).min((step, revision));
     }
 
     /// Excludes the edits of `step` whose keys are blocked, and unless the plan is by key, the others.
-    pub(super) fn exclude(&mut self, plan: &mut Plan, step: usize) {
+    fn exclude(&mut self, plan: &mut Plan, step: usize) {
         let mut is_kept = false;
         for edit in &plan.steps[step].edits {
             let edit = &mut plan.edits[*edit];
@@ -74,6 +74,51 @@ impl Blocks {
             }
         }
     }
+}
+
+/// Excludes the edits whose keys other clients have written since the last check. No condition reveals
+/// that a missing key was created and deleted again.
+pub(super) async fn exclude_later_writes(
+    plan: &mut Plan,
+    client: &Client,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    if plan.pending_steps().next().is_none() {
+        return Ok(());
+    }
+    let after = plan.checked_revision;
+    let mut stream = ChangeStream::new(plan.header.scope.ranges(), Some(after), None);
+    let mut blocks = Blocks::default();
+    loop {
+        let part = match stream.next(client).await {
+            Ok(Some((_, part))) => part,
+            Ok(None) => break,
+            Err(Failure::Client(error)) if error.has_code(Code::Compacted) => {
+                output.note(&format!(
+                    "revision {after} has been compacted. Later values are still kept, but a \
+                     missing key is restored even if it was deleted again"
+                ));
+                break;
+            }
+            Err(failure) => return Err(failure),
+        };
+        let is_own = plan.own_revisions.contains(&part.revision);
+        for change in part.changes.iter().filter(|it| !is_own && it.key_base64.is_none()) {
+            let Some((key, revision)) = plan.key_revisions.get_key_value(&*change.key) else {
+                continue;
+            };
+            if change.event != KeyEvent::Expire {
+                blocks.add(key, 0, Some(part.revision));
+            } else if *revision < Some(part.revision) {
+                plan.key_revisions.insert(key.clone(), None);
+            }
+        }
+    }
+    plan.checked_revision = stream.until().unwrap_or(after);
+    for step in Vec::from_iter(plan.pending_steps()) {
+        blocks.exclude(plan, step);
+    }
+    Ok(())
 }
 
 /// Edits of one step that are made together or not at all.
@@ -129,7 +174,7 @@ struct Writer<'a, 'o> {
     output: &'a mut Output<'o>,
     blocks: Blocks,
     /// Whether the requests put [`REVERT_KEY`].
-    names_steps: bool,
+    writes_marker: bool,
 }
 
 /// Makes the pending edits of a saved plan.
@@ -145,7 +190,8 @@ pub(super) async fn apply(
     let bar = progress_bar(total, "changes");
     let interval = if bar.is_hidden() { LINE_INTERVAL } else { BAR_INTERVAL };
     let mut reported = Instant::now();
-    let mut writer = Writer { plan, client, output, blocks: Blocks::default(), names_steps: true };
+    let mut writer =
+        Writer { plan, client, output, blocks: Blocks::default(), writes_marker: true };
     // The units that come before the remaining steps.
     let mut units = VecDeque::new();
     let mut units_max = STEPS_MAX;
@@ -157,7 +203,7 @@ pub(super) async fn apply(
                     units = writer.write_large(step).await?;
                 }
             }
-            all => match (writer.send(all, false).await?, all) {
+            all => match (writer.send(all, Direction::Forward).await?, all) {
                 (Ok(()), _) => units_max = STEPS_MAX.min(2 * units_max),
                 (Err(exclusion), [unit]) => {
                     for part in writer.split_or_keep(unit, exclusion).await?.into_iter().rev() {
@@ -244,24 +290,29 @@ impl Writer<'_, '_> {
         }
         let mut refusal =
             self.plan.is_kept(&self.plan.steps[step]).then_some(Exclusion::Transaction);
-        let mut batches = self.batches(parts.iter(), false).into_iter();
+        let mut batches = self.batches(parts.iter(), Direction::Forward).into_iter();
         while refusal.is_none()
             && let Some(batch) = batches.next()
         {
-            refusal = self.send(&batch, false).await?.err();
+            refusal = self.send(&batch, Direction::Forward).await?.err();
         }
         if let Some(cause) = refusal {
-            for batch in self.batches(parts.iter().rev(), true) {
+            for batch in self.batches(parts.iter().rev(), Direction::Rollback) {
                 // Rows that a client has written meanwhile stay, and the report shows the split.
-                _ = self.send(&batch, true).await?;
+                _ = self.send(&batch, Direction::Rollback).await?;
             }
             self.blocks.keep(self.plan, &whole, cause);
         }
         Ok(VecDeque::new())
     }
 
-    /// Divides those of `units` that are done, or else those that are not, into requests.
-    fn batches<'u>(&self, units: impl Iterator<Item = &'u Unit>, is_done: bool) -> Vec<Vec<Unit>> {
+    /// Divides those of `units` that can be written in `direction` into requests.
+    fn batches<'u>(
+        &self,
+        units: impl Iterator<Item = &'u Unit>,
+        direction: Direction,
+    ) -> Vec<Vec<Unit>> {
+        let is_done = direction == Direction::Rollback;
         let (mut batches, mut batch) = (Vec::new(), Batch::default());
         for unit in units.filter(|unit| self.plan.edits[unit.edits[0]].is_done == is_done) {
             let mut rest = batch.add(self.plan, unit.clone());
@@ -278,28 +329,28 @@ impl Writer<'_, '_> {
     async fn send(
         &mut self,
         units: &[Unit],
-        is_rollback: bool,
+        direction: Direction,
     ) -> Result<Result<(), Exclusion>, Failure> {
         let mut edits = Vec::new();
         for unit in units {
             let start = edits.len();
             edits.extend(&unit.edits);
-            if is_rollback {
+            if direction == Direction::Rollback {
                 edits[start..].reverse();
             }
         }
-        let write = Write { edits, is_rollback, time_ms: now_ms() };
+        let write = Write { edits, direction, time_ms: now_ms() };
         let mut txn = to_txn(self.plan, &write)?;
         self.plan.record(Record::Sending(write))?;
         self.plan.file.sync()?;
         let result = loop {
-            let marker = self.names_steps.then(|| self.marker(units, is_rollback));
+            let marker = self.writes_marker.then(|| self.marker(units, direction));
             let marker = marker.into_iter().flatten();
             txn.then.splice(..0, marker);
             match self.client.txn(&txn, Some(&IdempotencyKey::random())).await {
                 // The keys themselves may be allowed, and may free space.
                 Err(error)
-                    if self.names_steps
+                    if self.writes_marker
                         && (error.has_code(Code::Forbidden)
                             || error.has_code(Code::StorageFull)) =>
                 {
@@ -307,7 +358,7 @@ impl Writer<'_, '_> {
                         "cannot write {REVERT_KEY}, so a later revert will take this one's writes \
                          for those of a client: {error}"
                     ));
-                    self.names_steps = false;
+                    self.writes_marker = false;
                     txn.then.drain(..2);
                 }
                 result => break result,
@@ -330,13 +381,13 @@ impl Writer<'_, '_> {
     }
 
     /// Returns the operations that name the transactions of `units` in the history, and leave no key.
-    fn marker(&self, units: &[Unit], is_rollback: bool) -> [Op; 2] {
+    fn marker(&self, units: &[Unit], direction: Direction) -> [Op; 2] {
         let reverted = units.chunk_by(|a, b| a.step == b.step).map(|units| {
             let step = &self.plan.steps[units[0].step];
             let edits = units.iter().map(|unit| unit.edits.len()).sum();
             RevertedTransaction {
                 revision: step.revision,
-                is_redone: self.plan.header.is_redo != is_rollback,
+                is_redone: self.plan.header.is_redo != (direction == Direction::Rollback),
                 is_partial: !self.plan.is_whole(step, edits),
             }
         });
@@ -352,8 +403,9 @@ fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>
     let last_edits = write.edits.iter().rev().filter(|edit| seen.insert(&plan.edits[**edit].key));
     let targets = last_edits.map(|edit| {
         let values = plan.values(*edit)?;
-        let version = if write.is_rollback { values.current } else { values.target };
-        let ttl_ms = plan.edits[*edit].deadline_ms(write.is_rollback).saturating_sub(write.time_ms);
+        let version =
+            if write.direction == Direction::Rollback { values.current } else { values.target };
+        let ttl_ms = plan.edits[*edit].deadline_ms(write.direction).saturating_sub(write.time_ms);
         let version = version.filter(|_| ttl_ms > 0).map(|version| KeyVersion {
             expires_in_ms: version.expires_in_ms.map(|_| ttl_ms),
             ..version
