@@ -449,7 +449,7 @@ tests:
     input_series:
       - {series: 'hearth_clock_offset_seconds{node="n1"}', values: 3600x30}
       - {series: 'hearth_clock_offset_seconds{node="n2"}', values: 3600.5x14 3900x15}
-      - {series: 'hearth_clock_offset_seconds{node="n3"}', values: NaNx30}
+      - {series: 'hearth_clock_offset_seconds{node="n3"}', values: _x19 NaN NaN NaN NaN NaN NaN NaN NaN}
     alert_rule_test:
       - {alertname: HearthClocksDisagree, eval_time: 12m}
       - alertname: HearthClocksDisagree
