@@ -151,8 +151,11 @@ fn event_name(change: &Change) -> &'static str {
     }
 }
 
-/// Returns the fields that differ, with their JSON before and after, if both values are objects.
-fn changed_fields(change: &Change) -> Option<Vec<(String, [Option<&str>; 2])>> {
+/// A field's name, and its JSON before and after a change. An absent field has `None`.
+type FieldChange<'a> = (String, [Option<&'a str>; 2]);
+
+/// Returns the fields that differ, if both values are objects.
+fn changed_fields(change: &Change) -> Option<Vec<FieldChange<'_>>> {
     let [before, after] = [&change.before, &change.after].map(|version| {
         serde_json::from_slice::<BTreeMap<String, &RawValue>>(version.as_ref()?.bytes()).ok()
     });
