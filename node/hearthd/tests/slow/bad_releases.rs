@@ -20,10 +20,10 @@ struct Deployment {
 }
 
 impl Deployment {
-    async fn start() -> Self {
+    async fn start(flags: &[&str]) -> Self {
         // Like an application, these nodes have no producer thread. On a busy machine, its low priority
         // keeps the sockets of a crashed process open for so long that it seems to have fallen silent.
-        let options = Options::default().flags(["--compute-cpu-pool=0"]);
+        let options = Options::default().flags(["--compute-cpu-pool=0"]).flags(flags);
         let mut cluster = Cluster::prepare(options).unwrap();
         let visitors = [0, 1, 2].map(|node| {
             let address = address::free_address().unwrap();
@@ -65,7 +65,7 @@ impl Deployment {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn panic_in_main_stops_the_rollout_and_hearthd_stands_in() {
-    let mut deployment = Deployment::start().await;
+    let mut deployment = Deployment::start(&[]).await;
     deployment.deploy(0, "main").await;
     assert_eq!(deployment.cluster.wait_stopped(0).await.unwrap().code(), Some(101));
     deployment.writes.wait_acknowledged(&[1, 2], 5).await.unwrap();
@@ -96,7 +96,8 @@ async fn panic_in_main_stops_the_rollout_and_hearthd_stands_in() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failing_setup_stops_the_rollout_but_not_the_store() {
-    let mut deployment = Deployment::start().await;
+    // A checkpoint that outlasts the timeout would look like a crash.
+    let mut deployment = Deployment::start(&["--shutdown-timeout=30s"]).await;
     put_eventually(&deployment.cluster.client(0), "limit", "ten").await;
     for node in 0..3 {
         deployment.deploy(node, "setup").await;
@@ -111,7 +112,7 @@ async fn failing_setup_stops_the_rollout_but_not_the_store() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deadlocked_node_leaves_the_load_balancer_and_keeps_voting() {
-    let mut deployment = Deployment::start().await;
+    let mut deployment = Deployment::start(&[]).await;
     deployment.cluster.add_flag(0, "--shutdown-timeout=4s");
     deployment.roll_out("deadlock").await;
     let visitor = &deployment.visitors[0];
@@ -129,7 +130,7 @@ async fn deadlocked_node_leaves_the_load_balancer_and_keeps_voting() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn aborting_job_costs_one_node_at_a_time_until_it_is_set_aside() {
-    let mut deployment = Deployment::start().await;
+    let mut deployment = Deployment::start(&[]).await;
     deployment.roll_out("job").await;
     // The node that takes this write may abort before it responds, so the client needs the others.
     hearth(&deployment.cluster, "--timeout 50s kv put poison 1").expect_code(0);

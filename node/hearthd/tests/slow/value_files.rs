@@ -440,7 +440,9 @@ async fn disk_usage_is_bounded_under_overwrites_and_returns_after_deletes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_values_of_a_large_store_are_served_and_repaired() {
-    let mut cluster = Cluster::start(Options::new(2).flags(STABLE_LEADER_FLAGS)).await.unwrap();
+    // Unoptimised, the final checkpoint of this many keys can take over ten seconds.
+    let options = Options::new(2).flags(STABLE_LEADER_FLAGS).flags(["--shutdown-timeout=30s"]);
+    let mut cluster = Cluster::start(options).await.unwrap();
     let admin = cluster.node(0).client.patient();
     let value = |number: usize| format!("<{number:0100}>");
     for first in (0..41_000).step_by(125) {
