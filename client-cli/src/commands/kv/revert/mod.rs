@@ -3,9 +3,9 @@
 //! A revert undoes transactions one after the other, newest first, so the data is consistent after
 //! each of its writes. It has three phases:
 //!
-//! 1. [`history`] reads the changes since the mistake, and decides which transactions can be undone.
-//! 2. The resulting [`plan`] is saved in a [`file`], because the history may be compacted meanwhile.
-//! 3. [`write`] applies it, on the condition that no other client has written the keys since. The file
+//! 1. `history` reads the changes since the mistake, and decides which transactions can be undone.
+//! 2. The resulting `plan` is saved in a `file`, because the history may be compacted meanwhile.
+//! 3. `write` applies it, on the condition that no other client has written the keys since. The file
 //!    records the progress, so that the revert can be resumed and undone.
 //!
 //! Known limitation: an absent key has no revision. If another client creates and deletes it again
