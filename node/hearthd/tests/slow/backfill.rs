@@ -42,7 +42,9 @@ struct Blog {
 
 impl Blog {
     async fn start() -> Self {
-        let mut cluster = Cluster::prepare(Options::default()).unwrap();
+        // Like an application, these nodes precompute nothing. Each restart would refill the pools.
+        let no_pools = ["--compute-cpu-pool=0", "--compute-local-program-pool=0"];
+        let mut cluster = Cluster::prepare(Options::default().flags(no_pools)).unwrap();
         let visitors = [0, 1, 2].map(|node| {
             let address = address::free_address().unwrap();
             cluster.set_program(node, Some(&binary::example("blog_old").unwrap()));

@@ -21,9 +21,10 @@ struct Deployment {
 
 impl Deployment {
     async fn start(flags: &[&str]) -> Self {
-        // Like an application, these nodes have no producer thread. On a busy machine, its low priority
-        // keeps the sockets of a crashed process open for so long that it seems to have fallen silent.
-        let options = Options::default().flags(["--compute-cpu-pool=0"]).flags(flags);
+        // Like an application, these nodes precompute nothing. That work starves low-priority threads,
+        // which keep the sockets of a crashed process open for so long that it seems to have fallen silent.
+        let no_pools = ["--compute-cpu-pool=0", "--compute-local-program-pool=0"];
+        let options = Options::default().flags(no_pools).flags(flags);
         let mut cluster = Cluster::prepare(options).unwrap();
         let visitors = [0, 1, 2].map(|node| {
             let address = address::free_address().unwrap();
