@@ -250,9 +250,14 @@ fn parameter_validation_matches_schema() {
                     .chain(lengths)
                 {
                     let is_header = parameter["in"] == "header";
-                    let is_ttl_too_short = path == "/v1/sessions" && text == "500ms";
+                    let is_ttl_too_short =
+                        matches!(&*path, "/v1/sessions" | "/v1/compact/hold") && text == "500ms";
+                    let is_future_revision = path.starts_with("/v1/changes")
+                        && matches!(name, "after" | "until")
+                        && has_non_schema_constraint("revision", &text);
                     // Header values are ASCII, and an empty header may be treated as absent.
                     if is_ttl_too_short
+                        || is_future_revision
                         || has_non_schema_constraint(name, &text)
                         || is_header && (text.is_empty() || !text.is_ascii())
                     {

@@ -20,7 +20,7 @@ use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
 
 #[cfg(test)]
-use crate::extract::write::WriteHeaders;
+use {crate::extract::write::WriteHeaders, hearthdb_api::schema::TimeToLive};
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
     BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);
@@ -36,8 +36,8 @@ const HOLD_MAX: Duration = Duration::from_hours(30 * 24);
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct HoldQuery {
-    /// The time from now on for which the hold lasts, up to 30 days.
-    #[param(default = "24h", pattern = "^[1-9][0-9]{0,1}(s|m|h)$")]
+    /// The time from now on for which the hold lasts, from 1 second to 30 days. Defaults to 24 hours.
+    #[param(inline, value_type = Option<TimeToLive>)]
     ttl: Option<String>,
 }
 
