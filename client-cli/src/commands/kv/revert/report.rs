@@ -41,7 +41,7 @@ impl Effect {
     }
 }
 
-/// What a plan does or has done.
+/// The summary of a revert: planned changes before it runs, and applied changes afterwards.
 struct Report<'a> {
     plan: &'a Plan,
     /// The keys by their effect, and by whether they have been written.
