@@ -122,6 +122,7 @@ pub use hearthdb_state::types::member_change::{
 pub use hearthdb_state::types::member_change_error::{ChangeError, Risk};
 pub use hearthdb_state::types::write_outcome::CommittedWrite;
 pub use hearthdb_state::value_log::directory::open_value_files_max;
+pub use hearthdb_state::watch::read_watch::ReadWatch;
 pub use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 pub use hearthdb_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
 pub use hearthdb_storage::disk::access::{check_writable, restrict_to_owner};

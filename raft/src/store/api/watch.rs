@@ -4,6 +4,7 @@ use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::mvcc::range::was_quiet;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::event::EventId;
+use hearthdb_state::watch::read_watch::ReadWatch;
 use hearthdb_state::watch::watcher::Watcher;
 
 use crate::store::RaftStore;
@@ -59,8 +60,17 @@ impl RaftStore {
         self.state.with_state(State::revision)
     }
 
+    /// Opens a watch on ranges of keys or, where they have the name of an index, of its positions. It
+    /// sees every change that the views taken after this call lack.
+    pub fn watch_reads(&self, reads: Vec<(Option<&str>, KeyRange)>) -> ReadWatch {
+        self.watches.watch_reads(reads)
+    }
+
     /// Returns a view, provided that this node is up to date enough to serve watches.
-    async fn view_for_watch(&self) -> Result<View, ReadError> {
+    ///
+    /// # Errors
+    /// See [`RaftStore::linearizable_view`].
+    pub async fn view_for_watch(&self) -> Result<View, ReadError> {
         if let Some(reason) = self.membership.removal_reason() {
             return Err(ReadError::Removed(reason));
         }

@@ -10,6 +10,8 @@
 //! length, so ten thousand watchers of other keys cost nothing. A woken watcher skips to the event
 //! that woke it, so the compaction of unrelated events does not affect it.
 //!
+//! Live queries need no events, and have the cheaper [`read_watch`].
+//!
 //! **Invariants.**
 //! - A watcher receives each matching event exactly once and in revision order, or is notified that
 //!   this is no longer possible.
@@ -19,6 +21,8 @@
 //!
 //! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
+mod interval_tree;
+pub mod read_watch;
 mod scanner;
 pub mod watcher;
 
@@ -38,6 +42,7 @@ use crate::state::event::{Event, EventId};
 use crate::state::history::Changes;
 use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
+use crate::watch::read_watch::ReadWatches;
 
 /// Maximum number of watchers woken before yielding. Those of one batch and connection share a
 /// write.
@@ -84,6 +89,7 @@ struct WatchRegistry {
     next_watcher_id: u64,
     /// Watchers with a lower ID were interrupted because the node was stale.
     first_active_watcher_id: u64,
+    read_watches: ReadWatches,
     stopped: bool,
 }
 
@@ -99,8 +105,9 @@ enum WatcherState {
 }
 
 impl WatchRegistry {
-    /// Adopts the revision and the value log of `state`.
-    fn advance_to(&mut self, state: &State) {
+    /// Adopts the revision, the value log and the indexes of `state`.
+    fn advance_to(&mut self, state: &State, wakeups: &mut Wakeups) {
+        self.read_watches.set_indexes(&state.indexes, wakeups);
         self.revision = state.revision();
         self.compacted_revision = state.compacted_revision();
         self.log = state.history.log.clone();
@@ -146,6 +153,7 @@ impl WatchRegistry {
         for watcher in self.waiting.take_all() {
             wakeups.add(&mut self.watchers, watcher, EventId::end_of(self.revision));
         }
+        self.read_watches.complete_all(&mut wakeups);
         wakeups
     }
 }
@@ -197,6 +205,7 @@ impl Watches {
                 watchers: HashMap::new(),
                 next_watcher_id: 0,
                 first_active_watcher_id: 0,
+                read_watches: ReadWatches::new(&state.indexes),
                 stopped: false,
             }),
             retries: BlockingPool::new(RETRIES_MAX),
@@ -216,7 +225,12 @@ impl Watches {
         // An import compacts its own changes, so the watchers find that they have fallen behind.
         let has_import = state.history.imported_revision > registry.revision;
         let mut wakeups = if has_import { registry.wake_all() } else { Wakeups::default() };
-        registry.advance_to(state);
+        registry.advance_to(state, &mut wakeups);
+        if !omitted_events.is_empty() {
+            // Their positions in the indexes are not known.
+            registry.read_watches.complete_all(&mut wakeups);
+        }
+        events.iter().for_each(|event| registry.read_watches.record(event, &mut wakeups));
         if has_import || registry.watchers.is_empty() {
             events.clear();
             omitted_events.clear();
@@ -251,12 +265,12 @@ impl Watches {
     /// This releases the files of the previous one. Watchers continue where they were.
     pub fn restart(&self, state: &State) -> Wakeups {
         let mut registry = self.lock();
-        let wakeups = if state.revision() == registry.revision {
+        let mut wakeups = if state.revision() == registry.revision {
             Wakeups::default()
         } else {
             registry.wake_all()
         };
-        registry.advance_to(state);
+        registry.advance_to(state, &mut wakeups);
         registry.clear_recent();
         wakeups
     }
@@ -272,7 +286,7 @@ impl Watches {
     }
 
     /// Ends all open watchers with [`WatchOutcome::Stale`](watcher::WatchOutcome::Stale). Watchers
-    /// opened later are not affected.
+    /// opened later are not affected. Also completes the read watches.
     pub fn interrupt_as_stale(&self) {
         let wakeups = {
             let mut registry = self.lock();
@@ -285,7 +299,8 @@ impl Watches {
     /// Returns whether a watcher may be open that [`Watches::interrupt_as_stale`] would affect.
     pub fn has_watchers(&self) -> bool {
         let registry = self.lock();
-        !registry.watchers.is_empty() && registry.first_active_watcher_id < registry.next_watcher_id
+        let has_active_id = registry.first_active_watcher_id < registry.next_watcher_id;
+        has_active_id && !registry.watchers.is_empty() || !registry.read_watches.is_empty()
     }
 }
 
