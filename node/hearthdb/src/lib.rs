@@ -27,6 +27,7 @@
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Id`] |
 //! | read and write several keys together | [`Store::transact`], [`Transaction`] |
+//! | keep a page up to date | [`Store::live`], [`sse`] |
 //! | read without a round trip to the leader | [`LocalReads`], [`Store::current`] |
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
@@ -91,11 +92,11 @@ pub use embedded::Node;
 pub use error::{NodeError, NodeErrorKind};
 pub use hearthdb_http::application::{
     LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role, TrackPosition,
-    label_route,
+    label_route, sse,
 };
 pub use hearthdb_store::{
     Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
-    NamePrefix, Outcome, Queue, Result, Store, Table, ToName, Transaction,
+    NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table, ToName, Transaction,
 };
 pub use schedule::slots::Schedule;
 pub use worker::job::Job;
@@ -117,4 +118,5 @@ pub mod request {
 #[doc = include_str!("../../../docs/concepts/queues.md")]
 #[doc = include_str!("../../../docs/concepts/local-reads.md")]
 #[doc = include_str!("../../../docs/concepts/indexes.md")]
+#[doc = include_str!("../../../docs/concepts/live-queries.md")]
 struct Guides;

@@ -56,8 +56,23 @@ pub trait Backend: Send + Sync {
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
     /// Begins an attempt of a transaction. Under contention, waits until it is likely to succeed.
     fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>>;
+    /// Opens a live query.
+    fn subscribe(self: Arc<Self>) -> BoxFuture<'static, Result<Box<dyn Subscription>>> {
+        let detail = "a live query needs the store of a node, but this is a remote one. Run the query \
+            in a handler of the application, or use Store::watch";
+        Box::pin(std::future::ready(Err(Error::new(Code::Internal, detail).misuse())))
+    }
     /// Returns this backend with reads that are linearizable, and attempts that need no confirmation.
     fn current(self: Arc<Self>) -> Arc<dyn Backend>;
+}
+
+/// The runs of a live query.
+pub trait Subscription: Send {
+    /// Begins a run. Returns its attempt, which is never committed or confirmed, and the revision of
+    /// its snapshot. The first snapshot is linearizable, and none is older than the one before.
+    fn begin(&mut self) -> BoxFuture<'_, Result<(Box<dyn Attempt>, u64)>>;
+    /// Waits until the `reads` of the last run are no longer valid.
+    fn changed<'a>(&'a mut self, reads: &'a ReadSet) -> BoxFuture<'a, Result<()>>;
 }
 
 /// The retry state of a transaction, from which a backend schedules its next attempt.

@@ -45,6 +45,7 @@ pub use queue::Queue;
 pub use read::Get;
 pub use selection::{ByName, ByValue, Selection};
 pub use transaction::enqueue::Enqueue;
+pub use transaction::live::QueryResult;
 pub use transaction::{Transaction, TransactionPut};
 pub use watch::{Event, Events, Watch};
 pub use write::{Add, Delete, Put};

@@ -33,8 +33,8 @@ use hearthdb_store::backend::{
 };
 pub use hearthdb_store::{
     Add, Argument, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error, Event,
-    Events, Get, Id, Index, Key, List, Name, NamePart, NamePrefix, Outcome, Put, Queue, Result,
-    Selection, Store, Table, ToName, Transaction, TransactionPut, Watch,
+    Events, Get, Id, Index, Key, List, Name, NamePart, NamePrefix, Outcome, Put, QueryResult,
+    Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut, Watch,
 };
 
 use crate::client::Client;

@@ -490,8 +490,8 @@ keys! {
         #[arg(hide = true, value_name = "N")]
         pub idempotency_keys_max: Option<u64>,
 
-        /// Maximum total number of open watches, election streams and requests waiting for a lock.
-        /// Further requests get 429. Keep it well below http_connections_max
+        /// Maximum total number of open watches, live queries, election streams and requests waiting
+        /// for a lock. Further requests get 429. Keep it well below http_connections_max
         #[arg(default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
         /// Send a heartbeat on a watch stream that has been idle for this long

@@ -13,6 +13,7 @@ mod indexes;
 mod job_operations;
 mod lifecycle;
 mod listener;
+mod live_queries;
 mod local_reads;
 mod logs;
 mod once;

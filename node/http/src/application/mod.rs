@@ -7,6 +7,7 @@
 mod local_reads;
 mod once;
 mod role;
+mod sse;
 mod tunnel;
 
 use std::convert::Infallible;
@@ -41,6 +42,7 @@ pub use local_reads::{LocalReads, TrackPosition};
 pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
 pub use role::{Principal, RequireRole, Role};
+pub use sse::sse;
 use tower::Service;
 use tower::layer::layer_fn;
 

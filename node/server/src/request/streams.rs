@@ -38,7 +38,7 @@ impl Streams {
         let open = gauge(
             registry,
             "hearth_watch_streams",
-            "Number of open watches, election streams and lock waits.",
+            "Number of open watches, live queries, election streams and lock waits.",
         )?;
         let dropped = counter_vec(
             registry,

@@ -35,7 +35,7 @@ pub(super) struct LocalAttempt {
     pub(super) freshness: Freshness,
     /// Set if the attempt is part of a round.
     pub(super) slot: Option<Slot>,
-    /// Set otherwise. It bounds the number of views.
+    /// Set otherwise, except in a live query. It bounds the number of views.
     pub(super) permit: Option<Permit>,
     /// The start of the closure.
     pub(super) started: Instant,
@@ -66,6 +66,16 @@ impl LocalAttempt {
             }
             None => store.attempt_view(&caller, &progress).await?,
         };
+        Ok(Self { slot, permit, ..Self::new(store, caller, view, freshness)? })
+    }
+
+    /// Returns an attempt on `view` that is not part of a round.
+    pub(super) fn new(
+        store: Arc<LocalStore>,
+        caller: Caller,
+        view: View,
+        freshness: Freshness,
+    ) -> Result<Self, Problem> {
         caller.check()?;
         store.check_fence(&view)?;
         Ok(Self {
@@ -73,8 +83,8 @@ impl LocalAttempt {
             caller,
             view,
             freshness,
-            slot,
-            permit,
+            slot: None,
+            permit: None,
             started: Instant::now(),
             pending_reads: 0.into(),
             awaits_indexes: false.into(),

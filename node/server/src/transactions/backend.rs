@@ -9,12 +9,13 @@ use hearthdb_api::cluster::ClusterClock;
 use hearthdb_raft::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
-    ReadSet, UnnamedEntry, Write, Written,
+    ReadSet, Subscription, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Result};
 
 use crate::request::jobs;
 use crate::transactions::attempt::LocalAttempt;
+use crate::transactions::live::LocalSubscription;
 use crate::transactions::local_store::LocalStore;
 use crate::transactions::{commit, confirm, once};
 
@@ -41,8 +42,28 @@ impl Backend for LocalStore {
         })
     }
 
+    fn subscribe(self: Arc<Self>) -> BoxFuture<'static, Result<Box<dyn Subscription>>> {
+        Box::pin(async move {
+            Ok(Box::new(LocalSubscription::open(self).await?) as Box<dyn Subscription>)
+        })
+    }
+
     fn current(self: Arc<Self>) -> Arc<dyn Backend> {
         self.with_current_reads()
+    }
+}
+
+impl Subscription for LocalSubscription {
+    fn begin(&mut self) -> BoxFuture<'_, Result<(Box<dyn Attempt>, u64)>> {
+        Box::pin(async move {
+            let attempt = self.begin().await?;
+            let revision = attempt.view.revision();
+            Ok((Box::new(attempt) as Box<dyn Attempt>, revision))
+        })
+    }
+
+    fn changed<'a>(&'a mut self, reads: &'a ReadSet) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { Ok(self.changed(reads).await?) })
     }
 }
 

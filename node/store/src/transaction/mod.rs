@@ -7,6 +7,7 @@
 
 pub(crate) mod enqueue;
 mod index_scan;
+pub(crate) mod live;
 mod loss;
 mod once;
 pub(crate) mod run;

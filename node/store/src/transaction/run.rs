@@ -8,7 +8,7 @@ use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Backend, CommitOutcome, Progress};
+use crate::backend::{Attempt, Backend, CommitOutcome, Progress};
 use crate::transaction::Transaction;
 use crate::transaction::snapshot::Snapshot;
 use crate::{Code, Error, Key, Outcome, Result, Store};
@@ -132,17 +132,9 @@ impl Store {
         let backend = self.backend()?;
         let mut deadline = None;
         loop {
-            let snapshot = Snapshot::new(Arc::clone(backend).begin(progress.clone()).await?);
-            let tx = Transaction { snapshot, writes: <_>::default() };
+            let tx = Transaction::new(Arc::clone(backend).begin(progress.clone()).await?);
             let started = Instant::now();
-            // A panic may be due to a stale snapshot, like any other result.
-            let run = AssertUnwindSafe(IN_CLOSURE.scope((), body.clone()(&tx))).catch_unwind();
-            let mut result = tokio::select! {
-                biased;
-                result = run => Some(result),
-                () = tx.snapshot.abandoned() => None,
-                () = run_time_exceeded(&tx.snapshot) => Some(Ok(Err(too_slow().into()))),
-            };
+            let mut result = tx.run(body.clone()).await;
             if matches!(result, Some(Ok(Ok(_)))) && tx.writes.lock().has_job_requests() {
                 tokio::select! {
                     biased;
@@ -181,6 +173,25 @@ impl Store {
 }
 
 impl Transaction {
+    pub(super) fn new(attempt: Box<dyn Attempt>) -> Self {
+        Self { snapshot: Snapshot::new(attempt), writes: <_>::default() }
+    }
+
+    /// Runs a closure once. Returns `None` if the backend has ended the attempt.
+    pub(super) async fn run<R, E: From<Error>>(
+        &self,
+        body: impl AsyncFnOnce(&Self) -> Result<R, E>,
+    ) -> Option<std::thread::Result<Result<R, E>>> {
+        // A panic may be due to a stale snapshot, like any other result.
+        let run = AssertUnwindSafe(IN_CLOSURE.scope((), body(self))).catch_unwind();
+        tokio::select! {
+            biased;
+            result = run => Some(result),
+            () = self.snapshot.abandoned() => None,
+            () = run_time_exceeded(&self.snapshot) => Some(Ok(Err(too_slow().into()))),
+        }
+    }
+
     /// Ends the attempt. Even an error of the closure is valid only if its reads are.
     async fn finish(self, should_commit: bool, is_update: bool) -> Result<CommitOutcome> {
         let Self { snapshot, writes } = self;

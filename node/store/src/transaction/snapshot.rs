@@ -19,7 +19,7 @@ use crate::backend::{
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
 use crate::value::decode;
-use crate::{Entry, Result};
+use crate::{Code, Entry, Error, Result};
 
 /// The memory that an attempt needs for a read, besides the key and the value.
 const READ_OVERHEAD_BYTES: usize = 128;
@@ -260,6 +260,17 @@ impl Snapshot {
         } else {
             Ok(CommitOutcome::Committed)
         }
+    }
+
+    /// Returns the reads on which the result of a live query depends. They have the limits of a commit.
+    pub(super) fn into_watched_reads(self) -> Result<ReadSet> {
+        let reads = self.reads.into_inner();
+        if reads.is_incomplete {
+            let detail = "the closure of a live query ignored a failed read, so its result could not \
+                be kept current. Return the error with `?`";
+            return Err(Error::new(Code::Internal, detail).misuse());
+        }
+        Ok(reads.into_commit(Vec::new(), BTreeSet::new())?.reads)
     }
 
     /// Returns whether the snapshot may be stale in a way that no validation would notice.
