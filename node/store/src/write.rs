@@ -118,6 +118,11 @@ impl Put {
         Self { only_if: sole_condition(self.only_if, Condition::Absent), ..self }
     }
 
+    /// Writes only if the key exists.
+    pub fn if_exists(self) -> Self {
+        Self { only_if: sole_condition(self.only_if, Condition::Exists), ..self }
+    }
+
     /// Writes only if the key exists and has this [`revision`](crate::Entry::revision).
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }

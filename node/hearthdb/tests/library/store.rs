@@ -28,6 +28,7 @@ async fn single_keys(store: Store) -> Result<()> {
 
     let key = &TEXTS.key("../a b?%2F");
     assert_eq!(store.get(key).await?, None);
+    assert_fails(store.put(key, "x").if_exists().await, Code::PreconditionFailed, "does not exist");
     let revision = store.put(key, "one").if_absent().await?;
     let entry = store.get(key).await?.unwrap();
     assert_eq!((&*entry.name, &*entry.value), ("../a b?%2F", "one"));
@@ -41,7 +42,7 @@ async fn single_keys(store: Store) -> Result<()> {
 
     let has_ttl = async || Result::<_>::Ok(store.get(key).await?.unwrap().expires_in.is_some());
     store.put(key, "two").if_revision(revision).ttl(HOUR).await?;
-    store.put(key, "three").keep_ttl().await?;
+    store.put(key, "three").if_exists().keep_ttl().await?;
     assert!(has_ttl().await?);
     let large = "x".repeat(1 << 20);
     let revision = store.put(key, &large).await?;
