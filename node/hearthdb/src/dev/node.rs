@@ -5,9 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -18,6 +20,8 @@ use crate::dev::output::{LineSender, MergedOutput};
 
 /// A node's exit code for an invalid command line or configuration. A restart would fail again.
 const EXIT_USAGE: i32 = 2;
+/// The time for which a node stays down after [`Node::kill`], so that its absence can be seen.
+const KILL_DOWNTIME: Duration = Duration::from_secs(1);
 /// Node-specific environment variables, which are removed so that the nodes do not share them. All
 /// other variables are inherited.
 const PER_NODE_VARIABLES: [&str; 16] = [
@@ -95,6 +99,8 @@ pub(super) struct Node {
     supervisor_output: LineSender,
     /// The PID, or 0 while the node is not running.
     pub(super) pid: Arc<AtomicU32>,
+    /// Whether the supervisor has killed the current process.
+    is_killed: Arc<AtomicBool>,
 }
 
 impl Node {
@@ -114,6 +120,7 @@ impl Node {
             node_output: output.line_sender(&name, Some(index)),
             supervisor_output: output.line_sender("dev", None),
             pid: Arc::default(),
+            is_killed: Arc::default(),
             name,
         }
     }
@@ -145,9 +152,11 @@ impl Node {
             };
             self.pid.store(0, Ordering::Relaxed);
             let status = status.map_err(|error| format!("cannot wait for {name}: {error}"))?;
-            let delay = backoff
-                .record_exit(started, status)
-                .map_err(|reason| format!("{name} {reason}"))?;
+            let delay = if self.is_killed.swap(false, Ordering::Relaxed) {
+                KILL_DOWNTIME
+            } else {
+                backoff.record_exit(started, status).map_err(|reason| format!("{name} {reason}"))?
+            };
             self.supervisor_output
                 .print(&format!("{name} exited ({status}); restarting in {delay:?}"));
             tokio::select! {
@@ -155,6 +164,15 @@ impl Node {
                 () = StopMode::Graceful.wait(&mut stop) => return Ok(()),
             }
         }
+    }
+
+    /// Sends SIGKILL to the node's process, which does not count as a failure. Fails if it is not
+    /// running.
+    pub(super) fn kill(&self) -> Result<(), Errno> {
+        let pid = i32::try_from(self.pid.load(Ordering::Relaxed)).ok().and_then(Pid::from_raw);
+        let pid = pid.ok_or(Errno::SRCH)?;
+        self.is_killed.store(true, Ordering::Relaxed);
+        kill_process(pid, Signal::KILL)
     }
 
     pub(super) fn command(&self) -> Command {

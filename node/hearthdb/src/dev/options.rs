@@ -2,8 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{self, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
+
+use crate::settings::parse_duration;
 
 /// The options of the cluster that `dev` runs.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -28,6 +31,10 @@ pub struct DevOptions {
     /// Directory for the data of all nodes
     #[arg(long, default_value = "./hearth-dev", value_name = "DIR")]
     pub data_dir: PathBuf,
+    /// Kill the leader with SIGKILL and restart it, whenever all nodes have been ready for this
+    /// long, such as 10s
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    pub kill_leader_every: Option<Duration>,
 }
 
 /// Returns a node's name, such as `n1` for index 0.

@@ -1,5 +1,5 @@
 //! Polls `GET /readyz` on every node until it returns 200 or reports that the node was removed from
-//! the cluster.
+//! the cluster, and finds the leader.
 //!
 //! The HTTP/1.1 request is written by hand, because the node does not depend on the client crate.
 
@@ -52,7 +52,7 @@ async fn wait_for_node(
     deadline: Instant,
 ) -> Result<(), String> {
     loop {
-        let reason = match timeout(RESPONSE_TIMEOUT, get_readyz(address)).await {
+        let reason = match timeout(RESPONSE_TIMEOUT, get(address, "/readyz?verbose")).await {
             Err(_) => "no response".to_owned(),
             Ok(Err(error)) => error.kind().to_string(),
             Ok(Ok(response)) => match parse_readiness(&response) {
@@ -69,11 +69,16 @@ async fn wait_for_node(
     }
 }
 
+/// Returns whether a node reports that it is the leader. One that does not respond is not.
+pub(super) async fn is_leader(address: SocketAddr) -> bool {
+    let response = timeout(RESPONSE_TIMEOUT, get(address, "/leader")).await;
+    matches!(response, Ok(Ok(response)) if parse_readiness(&response).is_ok())
+}
+
 /// Returns the raw response, up to the size limit.
-async fn get_readyz(address: SocketAddr) -> io::Result<String> {
+async fn get(address: SocketAddr, target: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
-    let request =
-        format!("GET /readyz?verbose HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request = format!("GET {target} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;

@@ -1,10 +1,12 @@
 //! Supervises the cluster's child processes: starts them, restarts those that exit, and stops them.
 
+use std::convert::Infallible;
 use std::pin::pin;
+use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::dev::child::{Spawner, StopMode};
 use crate::dev::node::{Node, NodeProgram, SupervisorLimits};
@@ -17,6 +19,7 @@ use crate::dev::welcome::WelcomeMessage;
 pub(super) struct Cluster {
     pub(super) nodes: Vec<Node>,
     limits: SupervisorLimits,
+    kill_leader_every: Option<Duration>,
     /// The sender for the supervisor's messages.
     supervisor_output: LineSender,
     started: Instant,
@@ -34,6 +37,7 @@ impl Cluster {
         Self {
             nodes: (0..options.nodes).map(node).collect(),
             limits,
+            kill_leader_every: options.kill_leader_every,
             supervisor_output: output.line_sender("dev", None),
             started: Instant::now(),
         }
@@ -79,13 +83,8 @@ impl Cluster {
         welcome: &WelcomeMessage,
         stop_requests: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), String> {
-        let addresses: Vec<_> =
-            self.nodes.iter().map(|node| (node.name.clone(), node.http_address)).collect();
-        let mut readiness = pin!(ready::wait_until_ready(
-            &addresses,
-            self.limits.ready_poll_interval,
-            self.limits.ready_timeout
-        ));
+        let mut readiness = pin!(self.wait_until_ready());
+        let mut kills = pin!(self.kill_leaders());
         let mut starting = true;
         loop {
             tokio::select! {
@@ -103,6 +102,7 @@ impl Cluster {
                     self.supervisor_output.print("stopping all nodes");
                     return Err(reason);
                 }
+                never = &mut kills, if !starting => match never {},
                 result = &mut readiness, if starting => {
                     starting = false;
                     let removed = match result {
@@ -121,6 +121,36 @@ impl Cluster {
                     let members: Vec<Node> = self.nodes.iter().filter(is_member).cloned().collect();
                     self.supervisor_output.print(&welcome.render(self.started.elapsed(), &members));
                 }
+            }
+        }
+    }
+
+    async fn wait_until_ready(&self) -> Result<Vec<String>, String> {
+        let addresses: Vec<_> =
+            self.nodes.iter().map(|node| (node.name.clone(), node.http_address)).collect();
+        let SupervisorLimits { ready_poll_interval, ready_timeout, .. } = self.limits;
+        ready::wait_until_ready(&addresses, ready_poll_interval, ready_timeout).await
+    }
+
+    /// Implements `--kill-leader-every`.
+    async fn kill_leaders(&self) -> Infallible {
+        let Some(interval) = self.kill_leader_every else { return std::future::pending().await };
+        loop {
+            sleep(interval).await;
+            for node in &self.nodes {
+                if ready::is_leader(node.http_address).await {
+                    let name = &node.name;
+                    self.supervisor_output.print(&match node.kill() {
+                        Ok(()) => format!("killed the leader {name}"),
+                        Err(error) => format!("cannot kill the leader {name}: {error}"),
+                    });
+                    break;
+                }
+            }
+            // A second kill would take the quorum.
+            while let Err(reason) = self.wait_until_ready().await {
+                self.supervisor_output.print(&format!("not ready: {reason}"));
+                sleep(interval).await;
             }
         }
     }

@@ -36,6 +36,7 @@ fn options(nodes: u16) -> DevOptions {
         app_base_port: None,
         etcd_base_port: None,
         data_dir: "/d".into(),
+        kill_leader_every: None,
     }
 }
 
@@ -105,6 +106,7 @@ fn rejects_inconsistent_options() {
             peer_base_port,
             etcd_base_port: Some(2379),
             data_dir: "d".into(),
+            kill_leader_every: None,
         }
         .validated()
     };
