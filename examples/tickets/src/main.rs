@@ -1,4 +1,5 @@
 //! A ticket shop on three nodes, without a database or a message broker: `cargo run -- dev`.
+//! Its page is `index.html`, and `seat_map` keeps that up to date.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
+use axum::response::{Html, Response};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
@@ -54,7 +56,7 @@ const CONFIRMATIONS: Queue<Confirmation> = Queue::new("confirmations");
 /// The number of confirmations that were sent for each show.
 const SENT: Table<i64> = Table::new("sent/");
 
-const SEATS_PER_BUYER_MAX: u64 = 4;
+const SEATS_PER_BUYER_MAX: usize = 4;
 const PAGE_ENTRIES: usize = 20;
 
 // With glibc's allocator, lasting load can double the memory.
@@ -63,10 +65,13 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     let router = Router::new()
+        .route("/", get(Html(include_str!("index.html"))))
         .route("/accounts", post(sign_up))
+        .route("/accounts/me", get(async |buyer: Buyer| Json(buyer.id)))
         .route("/shows/{show}", put(announce).route_layer(Role::Write).get(sales))
+        .route("/shows/{show}/map", get(seat_map))
         .route("/shows/{show}/seats", get(taken_seats))
-        .route("/shows/{show}/seats/{seat}", put(hold))
+        .route("/shows/{show}/seats/{seat}", put(hold).delete(release))
         .route("/shows/{show}/purchases", post(purchase));
     App::new("tickets", env!("CARGO_PKG_VERSION"))
         .table(SHOWS)
@@ -78,7 +83,47 @@ fn main() -> ExitCode {
         .index(BY_STATE)
         .worker(CONFIRMATIONS, 16, confirm)
         .serve(router)
+        .setup(async |app, (), node| {
+            let opera = Show { seats: 60, hold_seconds: 20 };
+            match node.store().put(SHOWS.key("opera"), &opera).if_absent().await {
+                Err(error) if !error.is_conflict() => Err(error.into()),
+                _ => Ok(app),
+            }
+        })
+        .dev(|cluster| {
+            let pages = cluster.addresses.iter().map(|node| format!("http://{node} in a browser"));
+            cluster.examples.extend(pages);
+            cluster.examples.push("a restart with --kill-leader-every 10s".to_owned());
+            Ok(())
+        })
         .main()
+}
+
+#[derive(Deserialize)]
+struct Viewer {
+    buyer: Option<Id>,
+}
+
+/// Sends the seat map as a server-sent event, and again whenever it changes on any node.
+async fn seat_map(
+    store: Store,
+    Path(name): Path<String>,
+    Query(Viewer { buyer }): Query<Viewer>,
+) -> Result<Response> {
+    let maps = store.live(async move |tx| {
+        let show = tx.get(SHOWS.key(&name)).await?.ok_or_else(Error::not_found)?;
+        let tickets = tx.list(BY_SEAT.within(&name)).await?;
+        let tickets = Vec::from_iter(tickets.iter().map(|ticket| {
+            json!({
+                "seat": ticket.value.seat,
+                "is_sold": ticket.value.is_sold,
+                "is_mine": Some(ticket.value.buyer) == buyer,
+                "expires_in_ms": ticket.expires_in.map(|time| time.as_millis()),
+            })
+        }));
+        Ok(json!({"show": show, "tickets": tickets}))
+    });
+    Ok(hearth::sse(maps.await?))
 }
 
 /// Returns the token of a new account.
@@ -129,7 +174,12 @@ async fn hold(store: Store, buyer: Buyer, Path((show, seat)): Path<(String, u32)
     let held = store.transact(async |tx| {
         let show = tx.get(SHOWS.key(&ticket.show)).await?;
         let show = show.filter(|it| (1..=it.seats).contains(&seat)).ok_or_else(Error::not_found)?;
-        if tx.list(BY_BUYER.equal((buyer.id, &ticket.show))).count().await? >= SEATS_PER_BUYER_MAX {
+        let owned = tx.list(BY_BUYER.equal((buyer.id, &ticket.show))).await?;
+        // The response to an earlier request may have been lost.
+        if owned.iter().any(|owned| owned.value.seat == seat) {
+            return Ok(());
+        }
+        if owned.len() >= SEATS_PER_BUYER_MAX {
             let detail = format!("a buyer may have {SEATS_PER_BUYER_MAX} seats for a show");
             return Err(Error::new(Code::OutOfBounds, detail));
         }
@@ -142,6 +192,24 @@ async fn hold(store: Store, buyer: Buyer, Path((show, seat)): Path<(String, u32)
         }
         result => result,
     }
+}
+
+/// Gives up the buyer's hold on a seat, if there is one.
+async fn release(
+    store: Store,
+    buyer: Buyer,
+    Path((show, seat)): Path<(String, u32)>,
+) -> Result<()> {
+    store
+        .transact(async |tx| {
+            for ticket in tx.list(BY_SEAT.equal((&show, seat))).await? {
+                if ticket.value.buyer == buyer.id && !ticket.value.is_sold {
+                    tx.delete(TICKETS.key(ticket.name));
+                }
+            }
+            Ok(())
+        })
+        .await
 }
 
 /// Buys the seats that are held, and returns them. A request that is repeated with its

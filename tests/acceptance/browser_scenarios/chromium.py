@@ -15,7 +15,7 @@ from etcd_scenarios.sandbox import TIMEOUT_SECONDS, ensure, kill
 FIND = """text => [...document.querySelectorAll('button, a')].findLast(element =>
   element.textContent === text && element.checkVisibility() &&
   !element.matches(':disabled, [inert] *'))"""
-KEY_CODES = {"Enter": 13, "Escape": 27, "Tab": 9, "/": 191}
+KEY_CODES = {"Enter": 13, "Escape": 27, "Tab": 9, "/": 191, "ArrowDown": 40}
 
 
 class Browser:
