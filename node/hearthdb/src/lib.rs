@@ -45,6 +45,7 @@
 //! | `etcd` | the etcd v3 API |
 //! | `otlp` | the export of traces |
 //! | `s3` | backups in S3 |
+//! | `tower-sessions` | `WebSessionStore`, for cookie sessions and `axum-login` |
 //!
 //! # Guarantees
 //! - No code of the application runs on the threads of consensus, or in the state machine. A handler
@@ -81,6 +82,8 @@ pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
 mod watchdog;
+#[cfg(feature = "tower-sessions")]
+mod web_sessions;
 mod worker;
 
 pub use app::App;
@@ -99,6 +102,8 @@ pub use hearthdb_store::{
     NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table, ToName, Transaction,
 };
 pub use schedule::slots::Schedule;
+#[cfg(feature = "tower-sessions")]
+pub use web_sessions::WebSessionStore;
 pub use worker::job::Job;
 pub use {axum, clap, prometheus};
 

@@ -1,0 +1,107 @@
+//! A store for `tower-sessions`.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hearthdb_api::limits::TTL_MS_MAX;
+use hearthdb_store::{Code, Error, Key, Put, Store, Table};
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use time::OffsetDateTime;
+use tower_sessions_core::session::{Id, Record};
+use tower_sessions_core::session_store::{self, Result, SessionStore};
+
+/// By the hash of the ID. Sessions outlive deployments, so the keys and the rows are frozen.
+const WEB_SESSIONS: Table<Row> = Table::new("web_sessions/");
+
+/// A [`Record`] without its ID.
+#[derive(Serialize, Deserialize)]
+struct Row {
+    data: HashMap<String, Value>,
+    #[serde(with = "time::serde::rfc3339")]
+    expires_at: OffsetDateTime,
+}
+
+/// Keeps the cookie sessions of `tower-sessions` 0.15 and `axum-login` 0.19, so that every node
+/// recognizes a visitor. They are unrelated to the sessions that hold locks. The guide is
+/// `docs/how-to/log-users-in.md` in the repository.
+///
+/// - A session is the key `web_sessions/HASH`. Its ID is a credential, so only the SHA-256 is stored.
+/// - Loads are linearizable, also behind `LocalReads`. A logout takes effect on all nodes at once.
+/// - An expired session does not load, and a TTL deletes it.
+///
+/// # Errors
+/// Saving fails with `Backend` if the session has been deleted meanwhile, so that a slow request
+/// cannot undo a logout, and with `Encode` if it exceeds 1.5 MiB of JSON. Any other error of the
+/// [`Store`] is `Backend`, or `Decode` if the key has a value that is not a session.
+#[derive(Debug, Clone)]
+pub struct WebSessionStore {
+    store: Store,
+}
+
+impl WebSessionStore {
+    /// Keeps the sessions in `store`. In `App::setup`, pass `node.store()`.
+    pub fn new(store: Store) -> Self {
+        Self { store: store.current() }
+    }
+
+    fn put(&self, record: &Record) -> Put {
+        let remaining = record.expiry_date - OffsetDateTime::now_utc();
+        // A date in the past still has to replace the stored one.
+        let ttl = Duration::try_from(remaining).unwrap_or_default();
+        let ttl = ttl.clamp(Duration::from_millis(1), Duration::from_millis(TTL_MS_MAX));
+        let row = Row { data: record.data.clone(), expires_at: record.expiry_date };
+        self.store.put(key(&record.id), &row).ttl(ttl)
+    }
+}
+
+#[async_trait]
+impl SessionStore for WebSessionStore {
+    async fn create(&self, record: &mut Record) -> Result<()> {
+        let mut created = self.put(record).if_absent().await;
+        // An ID has 128 random bits, so a second collision is an error.
+        if created.as_ref().is_err_and(Error::is_conflict) {
+            record.id = Id::default();
+            created = self.put(record).if_absent().await;
+        }
+        created.map(drop).map_err(convert)
+    }
+
+    async fn save(&self, record: &Record) -> Result<()> {
+        match self.put(record).if_exists().await {
+            // After `Ok`, the layer would send the dead ID, which could replace a newer cookie.
+            Err(error) if error.is_conflict() => Err(session_store::Error::Backend(
+                "the web session was not saved, because it has expired or been deleted".to_owned(),
+            )),
+            saved => saved.map(drop).map_err(convert),
+        }
+    }
+
+    async fn load(&self, id: &Id) -> Result<Option<Record>> {
+        let row = self.store.get(key(id)).await.map_err(convert)?.map(|entry| entry.value);
+        // The leader deletes a key some time after its TTL has ended.
+        let row = row.filter(|row| row.expires_at > OffsetDateTime::now_utc());
+        Ok(row.map(|row| Record { id: *id, data: row.data, expiry_date: row.expires_at }))
+    }
+
+    async fn delete(&self, id: &Id) -> Result<()> {
+        self.store.delete(key(id)).await.map(drop).map_err(convert)
+    }
+}
+
+/// Hashes the text of the cookie, so that an operator can find a session with `sha256sum`.
+fn key(id: &Id) -> Key<Row> {
+    let hash = digest(&SHA256, id.to_string().as_bytes());
+    WEB_SESSIONS.key(String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}"))))
+}
+
+fn convert(error: Error) -> session_store::Error {
+    let variant = match error.code() {
+        Code::BodyTooLarge | Code::InvalidBody => session_store::Error::Encode,
+        Code::UnexpectedValue => session_store::Error::Decode,
+        _ => session_store::Error::Backend,
+    };
+    variant(format!("web session: {error}"))
+}
