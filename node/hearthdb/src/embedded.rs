@@ -266,7 +266,6 @@ fn run(
     application.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
     if let Some(store) = state.as_ref().and_then(|state| state.store.get()) {
         // A node that was killed may have watches and live queries on the caller's runtime.
-        let _runtime = runtime.enter();
         store.stop_watchers();
     }
     match result? {

@@ -1,13 +1,16 @@
 //! Sends the results of a live query as server-sent events.
 
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 
+use axum::Extension;
 use axum::body::to_bytes;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{Event, KeepAlive};
 use axum::response::{IntoResponse, Response, Sse};
 use futures_util::stream::{self, Stream, StreamExt};
+use hearthdb_server::request::streams::IsStream;
 use hearthdb_store::{Error, QueryResult, Result};
 use serde::Serialize;
 
@@ -22,7 +25,8 @@ use crate::response::{EVENT_STREAM, X_ACCEL_BUFFERING};
 pub fn sse<R: Serialize>(
     results: impl Stream<Item = Result<QueryResult<R>>> + Send + 'static,
 ) -> Response {
-    let events = Box::pin(results.map(|result| {
+    let events = Box::pin(AssertUnwindSafe(results).catch_unwind().map(|result| {
+        let result = result.map_err(|_| Error::internal("a live query panicked"))?;
         let QueryResult { value, revision, .. } = result?;
         let json = serde_json::to_string(&value).map_err(Error::internal)?;
         Ok(Event::default().id(revision.to_string()).data(json))
@@ -36,7 +40,8 @@ pub fn sse<R: Serialize>(
     });
     let headers =
         [(CONTENT_TYPE, EVENT_STREAM), (X_ACCEL_BUFFERING, HeaderValue::from_static("no"))];
-    (headers, Sse::new(until_error).keep_alive(KeepAlive::new())).into_response()
+    let body = Sse::new(until_error).keep_alive(KeepAlive::new());
+    (headers, Extension(IsStream), body).into_response()
 }
 
 /// The response of an error keeps its private details from the client, and logs them.

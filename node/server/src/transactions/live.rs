@@ -27,7 +27,7 @@ pub(super) struct LocalSubscription {
     /// The latest revision at which the last result was valid. `None` before the first run.
     revision: Option<u64>,
     access_changes: BoxStream<'static, ()>,
-    /// It also bounds the number of views, so that overload delays a run and does not refuse it.
+    /// It also bounds the number of views, so a run needs no permit of its own.
     _permit: StreamPermit,
 }
 
@@ -64,7 +64,7 @@ impl LocalSubscription {
         while let Some(mut watch) = Box::pin(self.watch_if_unchanged(reads)).await? {
             loop {
                 tokio::select! {
-                    is_open = &mut watch => break is_open.then_some(()).ok_or_else(Problem::stopped)?,
+                    () = &mut watch => break,
                     _ = self.access_changes.next() => self.authorize(reads)?,
                 }
             }
@@ -100,10 +100,13 @@ impl LocalSubscription {
     }
 }
 
-/// Returns a view that includes `revision`. Fails if the node can neither show that it is up to date,
-/// nor reach a leader in time.
+/// Returns a view that includes `revision`. Fails if the node is stopping, or can neither show that it
+/// is up to date nor reach a leader in time.
 async fn watched_view(caller: &Caller, revision: Option<u64>) -> Result<View, Problem> {
     let store = caller.store().await?;
+    if store.has_stopped_watchers() {
+        return Err(Problem::stopped());
+    }
     let view = store.view_for_watch().await?;
     Ok(store.view_at_least(view, revision.unwrap_or(0)).await?)
 }

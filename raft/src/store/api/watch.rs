@@ -92,6 +92,11 @@ impl RaftStore {
         self.watches.stop();
     }
 
+    /// Returns whether the watchers have been stopped, by a shutdown or a quarantine.
+    pub fn has_stopped_watchers(&self) -> bool {
+        self.watches.is_stopped()
+    }
+
     /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since
     /// the Unix epoch. It is never earlier than the timestamp of the last applied command.
     pub fn now_ms(&self) -> u64 {

@@ -60,9 +60,9 @@ impl<P: Ord + Clone, V> IntervalTree<P, V> {
         self.root = merge(left, right);
     }
 
-    /// Calls `visit` with the value of each range that contains `point`.
-    pub(super) fn for_each_containing(&mut self, point: &P, visit: &mut impl FnMut(&mut V)) {
-        search(&mut self.root, point, visit);
+    /// Removes the ranges that contain `point`, and appends their values to `values`.
+    pub(super) fn take_containing(&mut self, point: &P, values: &mut Vec<V>) {
+        take_containing(&mut self.root, point, values);
     }
 }
 
@@ -70,14 +70,18 @@ fn compare<P: Ord>(a: &Range<P>, b: &Range<P>) -> Ordering {
     (&a.start, &a.end).cmp(&(&b.start, &b.end))
 }
 
-fn search<P: Ord, V>(tree: &mut Subtree<P, V>, point: &P, visit: &mut impl FnMut(&mut V)) {
+fn take_containing<P: Ord + Clone, V>(tree: &mut Subtree<P, V>, point: &P, values: &mut Vec<V>) {
     let Some(node) = tree.as_mut().filter(|node| *point < node.end_max) else { return };
-    search(&mut node.left, point, visit);
+    let values_before = values.len();
+    take_containing(&mut node.left, point, values);
     if node.range.start <= *point {
-        if *point < node.range.end {
-            visit(&mut node.value);
-        }
-        search(&mut node.right, point, visit);
+        take_containing(&mut node.right, point, values);
+    }
+    if let Some(node) = tree.take_if(|node| node.range.contains(point)) {
+        values.push(node.value);
+        *tree = merge(node.left, node.right);
+    } else if values.len() > values_before {
+        *tree = tree.take().and_then(with_end_max);
     }
 }
 
@@ -135,7 +139,7 @@ mod tests {
     use crate::testing::seed::seed;
 
     #[test]
-    fn a_search_finds_the_ranges_that_a_scan_finds() {
+    fn a_search_takes_the_ranges_that_a_scan_finds() {
         let mut rng = StdRng::seed_from_u64(seed());
         let mut tree = IntervalTree::default();
         let mut model = BTreeSet::new();
@@ -149,11 +153,14 @@ mod tests {
                 model.remove(&(start, end));
                 tree.remove(&(start..end));
             }
-            let point = rng.random_range(0..50);
-            let mut found = Vec::new();
-            tree.for_each_containing(&point, &mut |range| found.push(*range));
-            let expected = model.iter().filter(|(start, end)| (start..end).contains(&&point));
-            assert_eq!(found, Vec::from_iter(expected.copied()));
+            if rng.random_bool(0.1) {
+                let point = rng.random_range(0..50);
+                let mut found = Vec::new();
+                tree.take_containing(&point, &mut found);
+                found.sort_unstable();
+                let expected = model.extract_if(.., |(start, end)| (start..end).contains(&&point));
+                assert_eq!(found, Vec::from_iter(expected));
+            }
         }
     }
 

@@ -282,7 +282,13 @@ impl Watches {
             registry.stopped = true;
             registry.wake_all()
         };
-        wakeups.wake();
+        // Not on another task, because the runtime may be shutting down.
+        wakeups.0.into_iter().for_each(Waker::wake);
+    }
+
+    /// Returns whether [`Watches::stop`] has been called.
+    pub fn is_stopped(&self) -> bool {
+        self.lock().stopped
     }
 
     /// Ends all open watchers with [`WatchOutcome::Stale`](watcher::WatchOutcome::Stale). Watchers

@@ -57,19 +57,18 @@ impl ReadWatches {
         if self.is_empty() {
             return;
         }
-        let mut complete = |watches: &mut BTreeSet<u64>| {
-            let ids = std::mem::take(watches).into_iter();
-            wakeups.0.extend(ids.filter_map(|id| self.pending.remove(&id)?));
-        };
-        self.ranges.for_each_containing(&(KEYS, event.key.clone()), &mut complete);
+        // The ranges are removed, so that the next events need not visit them.
+        let mut ids = Vec::new();
+        self.ranges.take_containing(&(KEYS, event.key.clone()), &mut ids);
         let current = match &event.change {
             Change::Put(record) => Some(record),
             Change::Deleted | Change::Expired => None,
         };
         for (index, term) in event.previous.iter().chain(current).flat_map(|it| it.terms()) {
             let position = (key_space(index), Key::concat(term, &event.key));
-            self.ranges.for_each_containing(&position, &mut complete);
+            self.ranges.take_containing(&position, &mut ids);
         }
+        wakeups.0.extend(ids.iter().flatten().filter_map(|id| self.pending.remove(id)?));
     }
 
     /// Completes all watches if an index has become ready or has ceased to be. The events do not show
@@ -109,7 +108,7 @@ impl ReadWatches {
 }
 
 /// A future that completes when a key or an index entry in its ranges may have changed, or when the
-/// node may be stale. Its output is false if the node's watchers have been stopped.
+/// node may be stale, or its watchers have been stopped.
 pub struct ReadWatch {
     watches: Arc<Watches>,
     id: u64,
@@ -136,16 +135,16 @@ impl Watches {
 }
 
 impl Future for ReadWatch {
-    type Output = bool;
+    type Output = ();
 
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<bool> {
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let registry = &mut *self.watches.lock();
         match registry.read_watches.pending.get_mut(&self.id) {
             Some(waker) if !registry.stopped => {
                 *waker = Some(cx.waker().clone());
                 Poll::Pending
             }
-            _ => Poll::Ready(!registry.stopped),
+            _ => Poll::Ready(()),
         }
     }
 }

@@ -8,6 +8,7 @@ use hearth::{Code, QueryResult, Queue, Result, Role, Store, Table, Transaction};
 use hearthdb_testkit::http::encode;
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 use super::{AUTHORS, BY_TOPIC, POSTS, Query, app, next};
 use crate::backends::{assert_fails, remote};
@@ -118,9 +119,38 @@ async fn a_query_ends_when_its_node_stops() {
     let results = waiting(&cluster.store(0), Query::Count).await;
     cluster.restart(0).await.unwrap();
     assert_eq!(last_error(results).await, Code::NoLeader);
-    let results = waiting(&cluster.store(0), Query::Count).await;
+
+    // More than a node wakes at once.
+    let mut tasks = JoinSet::new();
+    for _ in 0..1100 {
+        tasks.spawn(last_error(waiting(&cluster.store(0), Query::Count).await));
+    }
+    tokio::task::yield_now().await;
     cluster.kill(0);
-    assert_eq!(last_error(results).await, Code::NoLeader);
+    assert_eq!(tasks.join_all().await, [Code::NoLeader; 1100]);
+}
+
+#[tokio::test]
+async fn a_query_that_never_waits_ends_when_its_node_begins_to_stop() {
+    let (sender, mut codes) = mpsc::unbounded_channel();
+    // Each result is out of date before the query can wait.
+    let follow = async move |store: Store| {
+        let mut results = store.live(async |tx| tx.get(AUTHORS.key(1)).await).await.unwrap();
+        sender.send(None).unwrap();
+        while let Some(result) = results.next().await {
+            match result {
+                Ok(_) => _ = store.put(AUTHORS.key(1), &1).await.unwrap(),
+                Err(error) => sender.send(Some(error.code())).unwrap(),
+            }
+        }
+    };
+    let mut cluster = start(1, serving(Router::new().route("/", get(follow))), &[]).await;
+    let visitor = client(&cluster, 0);
+    let request = tokio::spawn(async move { visitor.get("/").await });
+    assert_eq!(codes.recv().await, Some(None));
+    cluster.stop(0).await.unwrap();
+    assert_eq!(codes.try_recv(), Ok(Some(Code::NoLeader)));
+    assert_eq!(request.await.unwrap().unwrap().status, 200);
 }
 
 #[tokio::test]

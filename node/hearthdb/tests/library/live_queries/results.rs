@@ -11,6 +11,7 @@ use hearthdb_etcd_api::Client;
 use hearthdb_etcd_api::proto::{ImportRequest, KeyValue};
 use hearthdb_testkit::address::free_address;
 use http_body_util::BodyExt;
+use serde_json::{Value, json};
 
 use super::Query::{Count, Join, Key as Get, Newest, Page, TopicCount};
 use super::{AUTHORS, POSTS, app, next, post};
@@ -146,12 +147,17 @@ async fn a_slow_consumer_gets_the_latest_result_from_one_run() -> Result<()> {
 #[tokio::test]
 async fn results_and_the_last_error_are_server_sent_events() -> Result<()> {
     async fn marker(store: Store) -> Result<axum::response::Response> {
-        let query = store.live(async |tx| tx.get(MARKER).await?.ok_or_else(Error::not_found));
+        let query = store.live(async |tx| {
+            let marker = tx.get(MARKER).await?.ok_or_else(Error::not_found)?;
+            assert!(marker > 0, "a secret");
+            Ok(marker)
+        });
         Ok(hearth::sse(query.await?))
     }
     let cluster = start(1, serving(Router::new().route("/", get(marker))), &[]).await;
     let store = cluster.store(0);
-    for version in VERSIONS {
+    // The closure fails to decode the first, and panics at the second.
+    for (version, poison) in VERSIONS.into_iter().zip([json!("a secret"), json!(0)]) {
         let mut connection = Connection::open(address(&cluster, 0), version).await;
         let first = store.put(MARKER, &1).await?;
         let response = connection.send(request("GET /", &[], ())).await.unwrap();
@@ -163,7 +169,7 @@ async fn results_and_the_last_error_are_server_sent_events() -> Result<()> {
         let second = store.put(MARKER, &2).await?;
         assert_eq!(event().await.unwrap(), format!("id: {second}\ndata: 2\n\n"));
 
-        store.put(Key::<String>::new("marker"), "a secret").await?;
+        store.put(Key::<Value>::new("marker"), &poison).await?;
         let error = String::from_utf8(event().await.unwrap().into()).unwrap();
         assert!(error.starts_with("event: error\ndata: {"), "{error}");
         assert!(!error.contains("marker") && !error.contains("secret"), "{error}");
