@@ -92,9 +92,15 @@ impl App {
     /// Fails if a setting is invalid or an address is in use. [`Node::ready`] reports later
     /// failures, such as those of the data directory and of the setup.
     pub async fn start(self, config: Config) -> Result<Node, NodeError> {
-        let options = config
-            .resolve(&self.program)
-            .map_err(|error| NodeError::new(NodeErrorKind::Config, error))?;
+        let options = self.resolve(&config)?;
+        self.start_with(options).await
+    }
+
+    pub(crate) fn resolve(&self, config: &Config) -> Result<NodeOptions, NodeError> {
+        config.resolve(&self.program).map_err(|error| NodeError::new(NodeErrorKind::Config, error))
+    }
+
+    pub(crate) async fn start_with(self, options: NodeOptions) -> Result<Node, NodeError> {
         let (command, commands) = watch::channel(Command::Run);
         let (exited, exit) = watch::channel(None);
         let (listens, listening) = oneshot::channel();

@@ -275,7 +275,10 @@ impl Cluster {
         } else {
             member.app = None;
         }
-        let started = app.start(config).await?;
+        let mut options = app.resolve(&config)?;
+        // The directory and the ports are new, so no existing cluster can have this node as a member.
+        options.store.bootstrap.discovery_period = Duration::ZERO;
+        let started = app.start_with(options).await?;
         let started = member.node.insert(started);
         member.store = Some(started.store());
         let _runtime = started.runtimes.node.enter();
