@@ -66,6 +66,7 @@ mod testing;
 mod transport;
 
 pub use clock::anchor::DOWNTIME_MAX;
+pub use clock::shift::ClockShift;
 pub use hearthdb_state::command::accounts::{
     ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
 };
@@ -77,11 +78,12 @@ pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
 pub use hearthdb_state::command::once_key::{UserHash, once_key, user_of};
 pub use hearthdb_state::command::op::{
     AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
-    Condition, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX,
-    LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op,
-    PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_KEYS_MAX, SESSION_METADATA_BYTES_MAX,
-    SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX, TXN_OPS_MAX, TXN_READ_BYTES_MAX,
-    TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX, is_valid_session_id,
+    Condition, EXPIRE_KEYS_MAX, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX,
+    LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
+    NAME_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_KEYS_MAX,
+    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX,
+    TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX,
+    is_valid_session_id,
 };
 pub use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
 pub use hearthdb_state::command::query::{

@@ -32,9 +32,10 @@ async fn wait_until(mut condition: impl FnMut() -> bool) {
 async fn links_work_on_every_node_until_they_expire() -> Result<(), BoxError> {
     let cluster = Cluster::start(3, app).await?;
     assert_eq!([create(&cluster, 0, "a", "600"), create(&cluster, 1, "a", "600")], [201, 409]);
-    assert_eq!([create(&cluster, 0, "brief", "1"), create(&cluster, 0, "a/b", "1")], [201, 400]);
+    assert_eq!([create(&cluster, 0, "brief", "60"), create(&cluster, 0, "a/b", "1")], [201, 400]);
     assert_eq!([0, 1, 2].map(|node| click(&cluster, node, "a")), [307; 3]);
-    wait_until(|| click(&cluster, 2, "brief") == 404).await;
+    cluster.advance_clock(Duration::from_secs(60)).await?;
+    assert_eq!(click(&cluster, 2, "brief"), 404);
     let top = || client().get(cluster.url(1) + "/top").call()?.body_mut().read_to_string();
     wait_until(|| top().is_ok_and(|top| top == r#"[["a",3]]"#)).await;
     Ok(())

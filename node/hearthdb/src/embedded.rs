@@ -47,7 +47,7 @@ type Exit = watch::Receiver<Option<Result<(), NodeError>>>;
 #[derive(Debug)]
 #[must_use = "the node shuts down when this is dropped"]
 pub struct Node {
-    context: Context,
+    pub(crate) context: Context,
     http_address: SocketAddr,
     app_address: SocketAddr,
     command: watch::Sender<Command>,

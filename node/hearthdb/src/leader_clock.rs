@@ -28,7 +28,7 @@ pub(crate) struct LeaderClock(Option<(Option<u64>, Instant)>);
 
 impl LeaderClock {
     /// Returns milliseconds since the Unix epoch, or `None` if no leader responds. The result lags by the
-    /// latency of a response, and so is never ahead.
+    /// latency of a response, and so is never ahead. It lacks the [shift](RaftStore::clock_shift).
     pub(crate) async fn now_ms(&mut self, raft: &RaftStore) -> Option<u64> {
         if self.0.is_none_or(|(_, received)| received.elapsed() >= READING_TTL) {
             self.0 = Some((query(raft).await, Instant::now()));

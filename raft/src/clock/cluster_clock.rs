@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::clock::anchor;
 use crate::clock::anchor::{ClockAnchor, DOWNTIME_MAX};
+use crate::clock::shift::ClockShift;
 
 /// Sentinel offset meaning that the node has not learned the cluster clock since startup.
 const UNKNOWN_OFFSET: i64 = i64::MIN;
@@ -98,6 +99,8 @@ pub(crate) struct Clock {
     anchor: Option<ClockAnchor>,
     /// The boot anchor that was on disk at startup, unless the machine has restarted.
     boot_anchor: Option<ClockAnchor>,
+    /// Part of [`Clock::now_ms`] and of the timestamps of commands, but of no other reading.
+    shift: ClockShift,
     downtime_warning: Once,
 }
 
@@ -107,6 +110,7 @@ impl Clock {
             offset_ms: AtomicI64::new(UNKNOWN_OFFSET),
             anchor,
             boot_anchor: None,
+            shift: ClockShift::default(),
             downtime_warning: Once::new(),
         }
     }
@@ -116,10 +120,14 @@ impl Clock {
         Self { boot_anchor, ..self }
     }
 
+    pub(crate) fn with_shift(self, shift: ClockShift) -> Self {
+        Self { shift, ..self }
+    }
+
     /// Returns this node's response to a clock request. `latest_timestamp_ms` is the latest
     /// timestamp in its state.
     pub(crate) fn report(&self, latest_timestamp_ms: u64) -> ClockV1 {
-        self.now_ms().map_or_else(
+        self.unshifted_ms().map_or_else(
             || ClockV1::Estimated(self.estimate_ms(latest_timestamp_ms)),
             ClockV1::Known,
         )
@@ -132,6 +140,7 @@ impl Clock {
             Some(anchor) => (Some(anchor), BootTime::now().as_ms().unsigned_abs()),
             None => (self.anchor, wall_clock_ms()),
         };
+        let latest_timestamp_ms = latest_timestamp_ms.saturating_sub(self.shift.as_ms());
         let estimate = anchor::estimate(anchor, latest_timestamp_ms, now_ms);
         if let Some(downtime) = estimate.ignored_downtime {
             self.downtime_warning.call_once(|| {
@@ -149,13 +158,18 @@ impl Clock {
     /// Returns the cluster clock in milliseconds since the Unix epoch, or `None` if the node does
     /// not know it yet. The leader stamps commands with this value.
     pub(crate) fn now_ms(&self) -> Option<u64> {
+        Some(self.unshifted_ms()?.saturating_add(self.shift.as_ms()))
+    }
+
+    /// Returns the reading to compare with those of other clocks.
+    pub(crate) fn unshifted_ms(&self) -> Option<u64> {
         self.at(BootTime::now())
     }
 
     /// Returns this machine's wall clock minus the cluster clock, if that is known.
     pub(crate) fn wall_offset_ms(&self) -> Option<i64> {
         // In this order, a pause between the readings makes a time select an earlier revision.
-        let clock_ms = self.now_ms()?;
+        let clock_ms = self.unshifted_ms()?;
         wall_clock_ms().checked_signed_diff(clock_ms)
     }
 
@@ -207,7 +221,7 @@ impl Clock {
 
     /// Advances a leader's clock to at least `stamp_ms`, which an earlier leader had reached.
     pub(crate) fn advance_to(&self, stamp_ms: u64) {
-        self.advance_to_at(stamp_ms, BootTime::now());
+        self.advance_to_at(stamp_ms.saturating_sub(self.shift.as_ms()), BootTime::now());
     }
 
     fn advance_to_at(&self, stamp_ms: u64, now: BootTime) {

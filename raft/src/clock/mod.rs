@@ -3,3 +3,4 @@
 pub(crate) mod anchor;
 pub(crate) mod cluster_clock;
 pub(crate) mod freshness;
+pub(crate) mod shift;

@@ -54,6 +54,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
 use crate::clock::cluster_clock::Clock;
+use crate::clock::shift::ClockShift;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::assign_ids;
 use crate::membership::reconfiguration::MembershipManager;
@@ -179,6 +180,12 @@ impl RaftStore {
     /// the Unix epoch. It is never earlier than the clock of `view`.
     pub fn clock_ms(&self, view: &View) -> u64 {
         self.clock_ms_at_least(view.clock_ms)
+    }
+
+    /// Returns the time that a test has skipped. The cluster clock includes it, and a reader of the wall
+    /// clock must add it.
+    pub fn clock_shift(&self) -> &ClockShift {
+        &self.options.clock_shift
     }
 
     fn clock_ms_at_least(&self, floor_ms: u64) -> u64 {

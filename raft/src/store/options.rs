@@ -7,6 +7,7 @@ use std::time::Duration;
 use hearthdb_monitoring::traces::Tracer;
 use hearthdb_state::types::member::Member;
 
+use crate::clock::shift::ClockShift;
 use crate::membership::application::Application;
 use crate::membership::bootstrap::policy::BootstrapPolicy;
 use crate::membership::reconfiguration::MembershipOptions;
@@ -93,6 +94,8 @@ pub struct StoreOptions {
     pub history_bytes_max: Option<u64>,
     /// The tracer that records the spans of traced requests.
     pub tracer: Option<Arc<Tracer>>,
+    /// The time that a test has skipped.
+    pub clock_shift: ClockShift,
 }
 
 /// Builds and validates the openraft configuration.

@@ -53,5 +53,6 @@ pub(crate) fn test_options(name: &str, disk: &Path) -> StoreOptions {
         history_retention: Duration::from_secs(5),
         history_bytes_max: Some(1 << 20),
         tracer: None,
+        clock_shift: Default::default(),
     }
 }

@@ -53,6 +53,7 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
         history_retention: Duration::from_secs(3600),
         history_bytes_max: None,
         tracer: None,
+        clock_shift: Default::default(),
     }
 }
 

@@ -480,5 +480,7 @@ fn store_options(s: &Settings) -> StoreOptions {
         history_bytes_max: s.history_bytes_max.map(|size| size.as_u64()),
         // Created at startup.
         tracer: None,
+        // No setting may move the clock. Only a test cluster replaces this.
+        clock_shift: Default::default(),
     }
 }

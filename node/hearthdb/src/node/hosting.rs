@@ -110,7 +110,7 @@ impl Application {
         check_singletons(&app.singletons)?;
         self.singletons = app.singletons;
         self.workers = Worker::prepare(app.workers, &state.registry, options.shutdown_timeout)?;
-        self.schedules = ScheduleRunner::prepare(app.schedules)?;
+        self.schedules = ScheduleRunner::prepare(app.schedules, &options.store.clock_shift)?;
         let locks = self.singletons.iter().map(|singleton| singleton.lock.clone());
         state.jobs.declare(locks.chain(self.workers.iter().map(Worker::lock)).collect());
         if let Some(json) = app.openapi {

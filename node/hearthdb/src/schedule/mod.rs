@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
-use hearthdb_raft::SCHEDULE_PREFIX;
+use hearthdb_raft::{ClockShift, SCHEDULE_PREFIX};
 use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
 use hearthdb_store::{Code, Queue, Result, Store, Table};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::timeout;
 
 use crate::app::App;
 use crate::leader_clock::{LeaderClock, READING_TTL, SLEEP_MAX};
@@ -96,11 +96,16 @@ pub(crate) struct ScheduleRunner {
     slots: Slots,
     queue: &'static str,
     payload: Bytes,
+    /// The clock's shift before the node was ready. A test may skip slots before the first tick.
+    initial_shift_ms: u64,
 }
 
 impl ScheduleRunner {
     /// Validates the declarations.
-    pub(crate) fn prepare(declarations: Vec<ScheduleDeclaration>) -> anyhow::Result<Vec<Self>> {
+    pub(crate) fn prepare(
+        declarations: Vec<ScheduleDeclaration>,
+        shift: &ClockShift,
+    ) -> anyhow::Result<Vec<Self>> {
         let mut runners = Vec::<Self>::new();
         for ScheduleDeclaration { name, schedule, queue, payload } in declarations {
             ensure!(
@@ -114,7 +119,7 @@ impl ScheduleRunner {
             );
             let slots = schedule.0.map_err(|error| anyhow!("schedule {name:?}: {error}"))?;
             let payload = payload.with_context(|| format!("schedule {name:?}"))?;
-            runners.push(Self { name, slots, queue, payload });
+            runners.push(Self { name, slots, queue, payload, initial_shift_ms: shift.as_ms() });
         }
         Ok(runners)
     }
@@ -124,7 +129,9 @@ impl ScheduleRunner {
         let mut clock = LeaderClock::default();
         let run = async {
             loop {
-                sleep(self.tick(&host, &mut clock).await).await;
+                let shift_ms = host.raft.clock_shift().as_ms();
+                let wait = self.tick(&host, &mut clock, shift_ms).await;
+                drop(timeout(wait, host.raft.clock_shift().exceeds(shift_ms)).await);
             }
         };
         tokio::select! {
@@ -134,12 +141,14 @@ impl ScheduleRunner {
     }
 
     /// Enqueues a job if a slot is due, and returns the time to wait.
-    async fn tick(&self, host: &JobHost, clock: &mut LeaderClock) -> Duration {
-        let Some(now_ms) = clock.now_ms(&host.raft).await else { return READING_TTL };
+    async fn tick(&self, host: &JobHost, clock: &mut LeaderClock, shift_ms: u64) -> Duration {
+        let Some(wall_ms) = clock.now_ms(&host.raft).await else { return READING_TTL };
+        let declared_ms = wall_ms + self.initial_shift_ms;
+        let now_ms = wall_ms + shift_ms;
         let started = tokio::time::Instant::now();
         let cursor_key = CURSORS.key(self.name);
         let should_log = || host.node.jobs.log_throttle.should_log(cursor_key.as_str());
-        let cursor_ms = match self.advance(&host.store(None), now_ms).await {
+        let cursor_ms = match self.advance(&host.store(None), declared_ms, now_ms).await {
             Ok(cursor_ms) => cursor_ms,
             Err(error) => {
                 // A missing leader is logged elsewhere.
@@ -164,19 +173,20 @@ impl ScheduleRunner {
         wait.saturating_sub(started.elapsed()).min(SLEEP_MAX)
     }
 
-    /// Enqueues the job of the latest slot unless it has had one, and returns the cursor.
-    async fn advance(&self, store: &Store, now_ms: u64) -> Result<u64> {
+    /// Enqueues the job of the latest slot unless it has had one, and returns the cursor. A new cursor
+    /// starts at `declared_ms`.
+    async fn advance(&self, store: &Store, declared_ms: u64, now_ms: u64) -> Result<u64> {
         let transaction = store.transact(async move |tx| {
             let key = CURSORS.key(self.name);
-            let mut slot_ms = now_ms;
-            if let Some(cursor) = tx.get(&key).await? {
-                let Some(due_ms) = self.slots.latest(cursor.slot_ms, now_ms) else {
-                    return Ok(cursor.slot_ms);
-                };
+            let stored_ms = tx.get(&key).await?.map(|cursor| cursor.slot_ms);
+            let mut slot_ms = stored_ms.unwrap_or(declared_ms);
+            if let Some(due_ms) = self.slots.latest(slot_ms, now_ms) {
                 slot_ms = due_ms;
                 tx.enqueue_slot(self.queue, key.as_str(), slot_ms, self.payload.clone());
             }
-            tx.put(key, &Cursor { slot_ms });
+            if stored_ms != Some(slot_ms) {
+                tx.put(key, &Cursor { slot_ms });
+            }
             Ok(slot_ms)
         });
         transaction.await

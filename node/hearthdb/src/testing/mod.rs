@@ -1,5 +1,6 @@
 //! A cluster for the tests of an application.
 
+mod clock;
 mod faults;
 mod network;
 
@@ -11,6 +12,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
+use hearthdb_raft::ClockShift;
 use hearthdb_store::Store;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -59,6 +61,8 @@ const OWN_KEYS: [&str; 7] = [
 pub struct Cluster {
     members: Vec<Member>,
     network: watch::Sender<Network>,
+    /// The sum of all advances of the clock.
+    clock_shift_ms: watch::Sender<u64>,
     _directory: TempDir,
 }
 
@@ -133,7 +137,8 @@ impl Cluster {
             }
         });
         let (members, network) = (members.collect(), watch::Sender::default());
-        let mut cluster = Self { members, network, _directory: directory };
+        let mut cluster =
+            Self { members, network, clock_shift_ms: watch::Sender::new(0), _directory: directory };
         // The first node bootstraps the cluster, and does not wait if the others are listening.
         for node in (0..nodes).rev() {
             cluster.spawn(node).await?;
@@ -211,7 +216,7 @@ impl Cluster {
     pub async fn restart(&mut self, node: usize) -> Result<(), NodeError> {
         self.stop(node).await?;
         self.spawn(node).await?;
-        if 2 * self.reachable().count() > self.members.len() {
+        if self.has_quorum() {
             self.wait_until_ready(node..node + 1).await?;
         }
         Ok(())
@@ -264,6 +269,10 @@ impl Cluster {
         self.restart(node).await
     }
 
+    fn has_quorum(&self) -> bool {
+        2 * self.reachable().count() > self.members.len()
+    }
+
     async fn spawn(&mut self, node: usize) -> Result<(), NodeError> {
         let member = &mut self.members[node];
         let app = (member.release)();
@@ -278,6 +287,7 @@ impl Cluster {
         let mut options = app.resolve(&config)?;
         // The directory and the ports are new, so no existing cluster can have this node as a member.
         options.store.bootstrap.discovery_period = Duration::ZERO;
+        options.store.clock_shift = ClockShift::new(self.clock_shift_ms.subscribe());
         let started = app.start_with(options).await?;
         let started = member.node.insert(started);
         member.store = Some(started.store());

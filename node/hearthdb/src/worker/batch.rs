@@ -38,8 +38,8 @@ pub(super) enum Action {
     Resume,
     /// Records that the handler has succeeded.
     Complete,
-    /// Records the handler's error.
-    Fail(String),
+    /// Records the handler's error, and its time on the cluster clock.
+    Fail { error: String, at_ms: u64 },
     /// Undoes the count of an attempt that a shutdown has cancelled. No backoff follows.
     Release,
 }
@@ -128,7 +128,9 @@ impl Batch {
                 // The step comes from a stale view.
                 (None, _) if is_claim => {}
                 // `Job::transact` has committed.
-                (None, Action::Fail(error)) => batch.record(job.id, Outcome::Completed, error),
+                (None, Action::Fail { error, .. }) => {
+                    batch.record(job.id, Outcome::Completed, error)
+                }
                 (None, _) => batch.outcomes.push((job.id, Outcome::Completed, None)),
             }
         }
@@ -163,7 +165,7 @@ impl Batch {
                 tx.move_job_key(self.keys, &row, id, None).await?;
                 self.outcomes.push((id, Outcome::Completed, None));
             }
-            Action::Fail(error) => self.fail(tx, id, row, error).await?,
+            Action::Fail { error, at_ms } => self.fail(tx, id, row, error, *at_ms).await?,
             Action::Release => {
                 row.attempts = row.attempts.saturating_sub(1);
                 if row.attempts <= RESUMED_ATTEMPTS_MAX {
@@ -192,7 +194,7 @@ impl Batch {
         mut row: JobRow,
         worker: Option<u64>,
     ) -> Result<()> {
-        let BatchOptions { queue, session, interruption, is_extended, .. } = self.options;
+        let BatchOptions { queue, session, interruption, now_ms, is_extended, .. } = self.options;
         if !tx.is_latest_job(self.keys, &row, id).await? {
             self.record(id, Outcome::Superseded, "the attempt was interrupted");
             return Ok(());
@@ -208,29 +210,36 @@ impl Batch {
         }
         let may_resume = row.attempts < queue.attempts && row.attempts <= RESUMED_ATTEMPTS_MAX;
         if row.crashes >= Some(CRASHES_MAX) {
-            self.fail(tx, id, row, CRASHED).await
+            self.fail(tx, id, row, CRASHED, now_ms).await
         } else if is_refunded || may_resume {
             self.outcomes.push((id, Outcome::Interrupted, None));
             if self.is_paused {
                 // An operator may be waiting until no job is running.
-                self.requeue(tx, JobLocation::waiting(self.options.now_ms, id), row).await.map(drop)
+                self.requeue(tx, JobLocation::waiting(now_ms, id), row).await.map(drop)
             } else {
                 self.claim(tx, id, row)
             }
         } else {
-            self.fail(tx, id, row, INTERRUPTED).await
+            self.fail(tx, id, row, INTERRUPTED, now_ms).await
         }
     }
 
-    async fn fail(&mut self, tx: &Transaction, id: Id, mut row: JobRow, error: &str) -> Result<()> {
-        let BatchOptions { queue, now_ms, is_extended, is_store_full, .. } = self.options;
+    async fn fail(
+        &mut self,
+        tx: &Transaction,
+        id: Id,
+        mut row: JobRow,
+        error: &str,
+        at_ms: u64,
+    ) -> Result<()> {
+        let BatchOptions { queue, is_extended, is_store_full, .. } = self.options;
         row.set_error(if is_store_full { NO_SPACE_FOR_ERROR } else { error });
         let target = if row.attempts < queue.attempts && row.crashes < Some(CRASHES_MAX) {
             // The previous release, to which the cluster may still return, knows no other state.
             let state = if is_extended { JobState::Retrying } else { JobState::Waiting };
-            JobLocation { state, due_ms: now_ms.saturating_add(queue.backoff_ms(row.attempts)), id }
+            JobLocation { state, due_ms: at_ms.saturating_add(queue.backoff_ms(row.attempts)), id }
         } else {
-            row.failed_at_ms = Some(now_ms);
+            row.failed_at_ms = Some(at_ms);
             JobLocation::failed(id)
         };
         let outcome = match (self.requeue(tx, target, row).await?, target.state) {

@@ -17,7 +17,7 @@ use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobLocation, JobRow, JobStat
 use hearthdb_store::{Code, Error, Id, Result, Store};
 use tokio::sync::{Notify, watch};
 use tokio::task::{self, JoinError, JoinSet};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
 
 use crate::leader_clock::LeaderClock;
@@ -30,6 +30,23 @@ use crate::worker::plan::{POLL_INTERVAL, Planner, WAIT_MAX};
 /// The delay after a failed batch. It doubles while batches keep failing.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+
+/// A running handler.
+struct Attempt {
+    job: Id,
+    started: Instant,
+    /// The cluster clock at `started`.
+    started_ms: u64,
+}
+
+impl Attempt {
+    /// Returns the cluster clock, without any time that a test has skipped during the attempt. A test
+    /// that has seen a handler fail can thus skip the backoff before the failure is recorded.
+    fn now_ms(&self) -> u64 {
+        let elapsed_ms = self.started.elapsed().as_millis().try_into().unwrap_or(u64::MAX);
+        self.started_ms.saturating_add(elapsed_ms)
+    }
+}
 
 /// Dropping the dispatcher cancels its handlers.
 pub(super) struct Dispatcher<'a> {
@@ -45,8 +62,7 @@ pub(super) struct Dispatcher<'a> {
     leader_clock: LeaderClock,
     tracker: PollTracker,
     tasks: JoinSet<Result<(), String>>,
-    /// The job of each task.
-    running: HashMap<task::Id, Id>,
+    running: HashMap<task::Id, Attempt>,
     /// The results that are not recorded yet. They precede all claims, which bounds their number.
     ended: Vec<Step>,
     retry_delay: Duration,
@@ -83,7 +99,8 @@ impl<'a> Dispatcher<'a> {
     /// Runs jobs until `stopped` becomes true. Fails if another node must take over.
     pub(super) async fn run(mut self, mut stopped: watch::Receiver<bool>) -> Result<()> {
         while !*stopped.borrow() {
-            let wall_ms = self.wall_ms().await;
+            let shift_ms = self.raft.clock_shift().as_ms();
+            let wall_ms = self.wall_ms().await.map(|wall_ms| wall_ms + shift_ms);
             self.collect_results();
             let (view, _) = self.raft.local_view().map_err(cannot_read)?;
             let revision = view.revision();
@@ -100,6 +117,7 @@ impl<'a> Dispatcher<'a> {
                 Ok(()) = stopped.changed() => break,
                 Some(result) = self.tasks.join_next_with_id() => self.end(result),
                 _ = changed, if self.free_slots() > 0 => {}
+                () = self.raft.clock_shift().exceeds(shift_ms) => {}
             }
         }
         // A worker of the previous release would run the claimed jobs again at once.
@@ -163,7 +181,8 @@ impl<'a> Dispatcher<'a> {
             has_predecessor,
             invalid_key_warning: &self.invalid_key_warning,
         };
-        let own = self.running.values().copied().chain(self.ended.iter().map(|(job, _)| job.id));
+        let running = self.running.values().map(|attempt| attempt.job);
+        let own = running.chain(self.ended.iter().map(|(job, _)| job.id));
         planner.claims(own, self.free_slots())
     }
 
@@ -222,8 +241,9 @@ impl<'a> Dispatcher<'a> {
         };
         // At this level, the span's fields are on the handler's lines whatever the log level.
         let span = tracing::error_span!(target: "hearth", "job", queue, job = %id, attempt);
+        let attempt = Attempt { job: id, started: Instant::now(), started_ms: self.raft.now_ms() };
         let task = self.tasks.spawn(self.tracker.clone().track(run.instrument(span)));
-        self.running.insert(task.id(), id);
+        self.running.insert(task.id(), attempt);
     }
 
     fn collect_results(&mut self) {
@@ -234,13 +254,15 @@ impl<'a> Dispatcher<'a> {
 
     fn end(&mut self, result: Result<(task::Id, Result<(), String>), JoinError>) {
         let task = result.as_ref().map_or_else(JoinError::id, |(task, _)| *task);
+        let Some(attempt) = self.running.remove(&task) else { return };
+        let at_ms = attempt.now_ms();
         let action = match result {
             Ok((_, Ok(()))) => Action::Complete,
-            Ok((_, Err(error))) => Action::Fail(error),
+            Ok((_, Err(error))) => Action::Fail { error, at_ms },
             Err(error) if error.is_cancelled() => Action::Release,
-            Err(panic) => Action::Fail(panic.to_string()),
+            Err(panic) => Action::Fail { error: panic.to_string(), at_ms },
         };
-        self.ended.extend(self.running.remove(&task).map(|id| (JobLocation::running(id), action)));
+        self.ended.push((JobLocation::running(attempt.job), action));
     }
 
     fn report(&self, job: Id, outcome: Outcome, error: Option<String>) {

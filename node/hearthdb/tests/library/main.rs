@@ -4,6 +4,7 @@
 
 mod application_name;
 mod backends;
+mod clock;
 mod containment;
 mod differential;
 mod failover;

@@ -1,6 +1,7 @@
 //! Exactly-once routes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, Path, Request};
 use axum::routing::{any, post};
@@ -17,7 +18,7 @@ use tower::ServiceExt;
 
 use crate::backends::remote;
 use crate::roles::{TOKENS, token};
-use crate::{api, client, config, serving, start, wait_until, within_timeout};
+use crate::{api, client, config, serving, start, within_timeout};
 
 const SUM: Key<i64> = Key::new("app/sum");
 const USAGE: &str = "hearth_store_idempotency_bytes";
@@ -241,9 +242,11 @@ async fn heaviest_users_are_refused_first_and_replays_still_work() {
 
 #[tokio::test]
 async fn key_is_new_after_the_window() {
-    let cluster = start(1, serving(router()), &["--idempotency-once-window=100ms"]).await;
-    wait_until("a second effect", async || send_add(client(&cluster, 0), "a", 1).await == "2")
-        .await;
+    let cluster = start(1, serving(router()), &["--idempotency-once-window=1h"]).await;
+    for (minutes, expected) in [(0, "1"), (30, "1 again"), (30, "2")] {
+        cluster.advance_clock(Duration::from_secs(60 * minutes)).await.unwrap();
+        assert_eq!(send_add(client(&cluster, 0), "a", 1).await, expected);
+    }
 }
 
 #[tokio::test]

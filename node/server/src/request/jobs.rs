@@ -162,7 +162,8 @@ impl Jobs {
                 rest.start = KeyRange::prefix(keys.prefix()).end.unwrap_or(rest.start);
             }
         }
-        names.into_iter().map(|name| queue_status(&view, name, store.now_ms())).collect()
+        let wall_ms = wall_clock_ms() + store.clock_shift().as_ms();
+        names.into_iter().map(|name| queue_status(&view, name, store.now_ms(), wall_ms)).collect()
     }
 
     pub(crate) fn update_gauges(&self, store: &RaftStore, own_name: &str) {
@@ -213,7 +214,7 @@ pub fn holder(view: &State, lock: &str) -> Option<String> {
     view.job_holding(lock).map(|entry| String::from_utf8_lossy(entry.request.value).into_owned())
 }
 
-fn queue_status(view: &State, name: &str, now_ms: u64) -> QueueStatus {
+fn queue_status(view: &State, name: &str, now_ms: u64, wall_ms: u64) -> QueueStatus {
     let keys = QueueKeys(name);
     let count = |state| view.count_client_keys(&KeyRange::prefix(keys.state_prefix(state)));
     let overdue_ms = |state, now_ms: u64| {
@@ -232,6 +233,6 @@ fn queue_status(view: &State, name: &str, now_ms: u64) -> QueueStatus {
         failed: count(JobState::Failed),
         overdue_ms: overdue_ms(JobState::Waiting, now_ms)
             .max(overdue_ms(JobState::Retrying, now_ms))
-            .max(overdue_ms(JobState::Scheduled, wall_clock_ms())),
+            .max(overdue_ms(JobState::Scheduled, wall_ms)),
     }
 }

@@ -95,7 +95,7 @@ async fn synchronize(router: &LeaderRouter, clock: &Clock, data_dir: PathBuf) {
 fn current_anchor(clock: &Clock) -> Option<ClockAnchor> {
     // Read the cluster clock first. Any delay between the two reads then makes the clock late after
     // a restart, never early.
-    Some(ClockAnchor { clock_ms: clock.now_ms()?, wall_ms: wall_clock_ms() })
+    Some(ClockAnchor { clock_ms: clock.unshifted_ms()?, wall_ms: wall_clock_ms() })
 }
 
 async fn write_anchors(anchor: ClockAnchor, data_dir: PathBuf) -> std::io::Result<()> {

@@ -58,7 +58,8 @@ impl StoredData {
         if view.last_applied.is_none() {
             rewrite_first_entry(&node.identity, &mut log).await.map_err(OpenError::Storage)?;
         }
-        let clock = load_clock(node.data_dir.path(), &checkpoints)?;
+        let clock =
+            load_clock(node.data_dir.path(), &checkpoints)?.with_shift(options.clock_shift.clone());
         let marker = node.data_dir.path().join(QUARANTINE_FILE);
         let divergence = quarantine::read_marker(&marker).map_err(to_open_error)?;
         let checkpoints = Arc::new(checkpoints);
