@@ -154,4 +154,5 @@ pub use store::status::{
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use transport::handshake::message::HandshakeRejection;
+pub use transport::socket::endpoint::PortState;
 pub use transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};

@@ -62,15 +62,15 @@ async fn feed_shows_clicks_on_other_nodes() -> Result<(), BoxError> {
 
 #[tokio::test]
 async fn ranking_survives_the_loss_of_any_node() -> Result<(), BoxError> {
-    let mut cluster = Cluster::start(3, app).await?;
+    let cluster = Cluster::start(3, app).await?;
     create(&cluster, 0, "a", "600");
     for node in 0..3 {
-        cluster.pause(node);
+        cluster.partition(&[node]);
         let other = (node + 1) % 3;
         let clicks = cluster.store(other).add(CLICKS.key("a"), 1).await?;
         let top = || client().get(cluster.url(other) + "/top").call()?.body_mut().read_to_string();
         wait_until(|| top().is_ok_and(|top| top == format!(r#"[["a",{clicks}]]"#))).await;
-        cluster.resume(node);
+        cluster.heal();
     }
     Ok(())
 }

@@ -146,7 +146,8 @@ impl App {
     ///
     /// **Only one instance can commit.** The job holds the lock `APPLICATION/NAME`, and every write
     /// through its [`Store`] requires that lock. A node that is paused or cut off loses the lock
-    /// after five seconds with a leader, and another starts the job. The old instance is dropped as
+    /// after five seconds with a leader, and another starts the job. If only the process is paused, that
+    /// takes two minutes, because it may be crashing. The old instance is dropped as
     /// soon as it can be, and until then its writes fail with
     /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
     /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in

@@ -68,6 +68,7 @@ use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
 use crate::store::verification::Verifier;
 use crate::transport::rpc::admin::AdminDispatcher;
+use crate::transport::socket::endpoint::PortState;
 
 /// The replicated store of one node.
 pub struct RaftStore {
@@ -155,6 +156,15 @@ impl RaftStore {
     /// with this process.
     pub fn peer_incarnations(&self) -> BTreeMap<u64, Option<u64>> {
         self.router.peers.registry.incarnations()
+    }
+
+    /// Probes the peer port of the member `name`, for up to two seconds. The port of a node that is no
+    /// member counts as unreachable.
+    pub async fn probe_member(&self, name: &str) -> PortState {
+        match self.local_members().into_iter().find(|(_, member, _)| member.name == name) {
+            Some((_, member, _)) => self.router.peers.registry.endpoint(&member.peer).probe().await,
+            None => PortState::Unreachable,
+        }
     }
 
     /// Returns whether the name of another application is recorded, as during a rename.

@@ -22,7 +22,7 @@ struct Deployment {
 impl Deployment {
     async fn start(flags: &[&str]) -> Self {
         // Like an application, these nodes precompute nothing. That work starves low-priority threads,
-        // which keep the sockets of a crashed process open for so long that it seems to have fallen silent.
+        // which delay the exit of a crashed process.
         let no_pools = ["--compute-cpu-pool=0", "--compute-local-program-pool=0"];
         let options = Options::default().flags(no_pools).flags(flags);
         let mut cluster = Cluster::prepare(options).unwrap();
@@ -158,4 +158,37 @@ async fn aborting_job_costs_one_node_at_a_time_until_it_is_set_aside() {
         assert_eq!(node.client.metric("hearth_job_set_aside").await.unwrap(), 1);
     }
     deployment.roll_back_and_verify().await;
+}
+
+/// A process keeps its sockets while it dumps its core, or until its starved threads have run.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn aborting_job_costs_one_node_although_that_is_slow_to_exit() {
+    let mut deployment = Deployment::start(&[]).await;
+    deployment.roll_out("job").await;
+    let Deployment { mut cluster, writes, .. } = deployment;
+    writes.stop().await.unwrap();
+    let mut dying = None;
+    wait_until("the job runs", async || {
+        let record = cluster.client(0).get_json("v1/kv/hearth/jobs/hearthd/abort").await;
+        let name = record.map(|record| record["running"]["node"].clone()).unwrap_or_default();
+        dying = (0..3).find(|node| name == format!("n{}", node + 1));
+        dying.is_some()
+    })
+    .await;
+    let dying = dying.unwrap();
+    let others = [(dying + 1) % 3, (dying + 2) % 3];
+    cluster.pause(dying).unwrap();
+    put_eventually(&cluster.client(others[0]), "poison", "1").await;
+    for text in ["is frozen", "a node crashed while it ran the job"] {
+        wait_until(text, async || {
+            let is_running = others.iter().all(|node| cluster.exit_status(*node).is_none());
+            assert!(is_running, "the job has aborted a second node");
+            others.iter().any(|node| read_log(cluster.node(*node)).contains(text))
+        })
+        .await;
+        if cluster.node(dying).is_started() {
+            cluster.kill(dying).unwrap();
+        }
+    }
+    put_eventually(&cluster.client(others[0]), "quorum", "1").await;
 }

@@ -6,6 +6,9 @@
 //! - If it still runs, or fell silent as after a power loss or a partition, the job was not the cause.
 //! - If its kernel closed its connections, or it was restarted without a shutdown, that is a *crash*.
 //!   Nothing tells `kill -9` from the kernel's reaction to a job that uses too much memory.
+//! - If its kernel accepts connections but the process does not react, it is *frozen*. A dying process
+//!   looks like that until it has dumped its core and freed its memory, and so does a paused one. The job
+//!   waits for a limited time until the process responds or exits.
 //!
 //! A blocked node records the crash itself, if the job is on one of the blocked threads. If not, the
 //! job may still have spawned what blocks them, so it can leave only one blocked node without blame.
@@ -25,7 +28,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use anyhow::bail;
-use hearthdb_raft::{JOB_RECORD_PREFIX, KeyRange, QUEUE_PREFIX, RaftStore};
+use hearthdb_raft::{JOB_RECORD_PREFIX, KeyRange, PortState, QUEUE_PREFIX, RaftStore};
 use hearthdb_server::request::application_health::{ApplicationState, Progress};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::queue::layout::{JobState, QueueKeys};
@@ -40,6 +43,8 @@ use crate::watchdog::{MemberHealth, query_members};
 const RECORDS: Table<JobRecord> = Table::new(JOB_RECORD_PREFIX);
 /// Maximum time to wait for a voter that is down. It is twice the longest back-off of Kubernetes.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(600);
+/// Maximum time to wait for a frozen process. A slow disk takes a core dump of about 15 GiB in that time.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time for which a job must run before its crashes are forgotten.
 const RECOVERY_TIME: Duration = Duration::from_secs(600);
 const TRIAL_TIME: Duration = Duration::from_secs(30);
@@ -73,6 +78,8 @@ struct JobRecord {
     crashes: Vec<JobInstance>,
     /// The cluster clock at the latest crash, until the job starts again.
     crashed_at_ms: Option<u64>,
+    /// The cluster clock when the process of `running` was first found frozen.
+    frozen_at_ms: Option<u64>,
     /// Whether the job has moved off a node that something else seemed to block.
     has_left_blocked_node: bool,
     /// The [first session](crate::watchdog::HealthReport::first_session) of the latest holder.
@@ -104,6 +111,7 @@ impl JobRecord {
     fn record_crash(&mut self, now_ms: u64) {
         self.crashes.extend(self.running.take());
         self.crashed_at_ms = Some(now_ms);
+        self.frozen_at_ms = None;
     }
 }
 
@@ -166,6 +174,7 @@ impl<'a> Containment<'a> {
     pub(super) async fn check(&self, store: &Store) -> anyhow::Result<()> {
         let record = self.read(store).await?;
         self.refuse_if_set_aside(&record)?;
+        self.refuse_while_frozen(&record).await?;
         self.refuse_until_healthy(&record).await
     }
 
@@ -177,17 +186,19 @@ impl<'a> Containment<'a> {
     /// Records that the job runs here, unless it must not start.
     pub(super) async fn begin(&mut self, fenced: &Store) -> anyhow::Result<Interruption> {
         let mut record = self.read(fenced).await?;
-        let mut interruption = Interruption::Shutdown;
-        if let Some(previous) = &record.running
-            && !self.is_idle_queue()
-        {
-            interruption = classify(previous, &query_members(self.raft).await);
-            if interruption == Interruption::Crash {
-                let node = &previous.node;
-                tracing::warn!(job = self.lock, node, "a node crashed while it ran the job");
-                record.record_crash(self.raft.now_ms());
+        let Some(mut interruption) = self.find_interruption(&record).await else {
+            if record.frozen_at_ms.is_none() {
+                record.frozen_at_ms = Some(self.raft.now_ms());
                 self.write(fenced, &record).await?;
             }
+            bail!(Withheld);
+        };
+        if let Some(JobInstance { node, .. }) = &record.running
+            && interruption == Interruption::Crash
+        {
+            tracing::warn!(job = self.lock, node, "a node crashed while it ran the job");
+            record.record_crash(self.raft.now_ms());
+            self.write(fenced, &record).await?;
         }
         self.refuse_if_set_aside(&record)?;
         if record.crashes_of(self.version).count() >= CRASHES_BEFORE_TRIAL {
@@ -197,6 +208,7 @@ impl<'a> Containment<'a> {
         if record.crashed_at_ms.take().is_some() {
             interruption = Interruption::Crash;
         }
+        record.frozen_at_ms = None;
         record.holder_first_session = self.node.jobs.first_session.get().copied();
         record.running = Some(JobInstance {
             node: self.node.name.clone(),
@@ -252,6 +264,38 @@ impl<'a> Containment<'a> {
         self.fenced = None;
         self.trial = None;
         Ok(())
+    }
+
+    /// Returns why the latest instance has ended, or `None` while its process is frozen.
+    async fn find_interruption(&self, record: &JobRecord) -> Option<Interruption> {
+        let Some(previous) = record.running.as_ref().filter(|_| !self.is_idle_queue()) else {
+            return Some(Interruption::Shutdown);
+        };
+        let (members, port) =
+            tokio::join!(query_members(self.raft), self.raft.probe_member(&previous.node));
+        let frozen_ms = record.frozen_at_ms.map(|at_ms| self.raft.now_ms().saturating_sub(at_ms));
+        classify(previous, &members, port, frozen_ms.map(Duration::from_millis))
+    }
+
+    async fn refuse_while_frozen(&self, record: &JobRecord) -> anyhow::Result<()> {
+        let (Some(previous), Some(_)) = (&record.running, record.frozen_at_ms) else {
+            return Ok(());
+        };
+        if self.find_interruption(record).await.is_some() {
+            return Ok(());
+        }
+        // Its own subject, or it would suppress the warning about a crash that follows.
+        if self.node.jobs.log_throttle.should_log(format!("freeze of {}", self.lock)) {
+            tracing::warn!(
+                job = self.lock,
+                "the process of {} is frozen, and the job may be crashing it. The job waits until that \
+                 process responds or exits, for at most {FREEZE_TIMEOUT:?}. To start the job now, run \
+                 hearth kv delete {}",
+                previous.node,
+                self.key.as_str()
+            );
+        }
+        bail!(Withheld)
     }
 
     async fn refuse_until_healthy(&self, record: &JobRecord) -> anyhow::Result<()> {
@@ -336,12 +380,18 @@ impl<'a> Containment<'a> {
     }
 }
 
-/// Returns what became of the process of `instance`.
-fn classify(instance: &JobInstance, members: &[MemberHealth]) -> Interruption {
+/// Returns what became of the process of `instance`, or `None` if the job must wait for that to show.
+/// `frozen_for` is the time since the process was first found frozen.
+fn classify(
+    instance: &JobInstance,
+    members: &[MemberHealth],
+    port: PortState,
+    frozen_for: Option<Duration>,
+) -> Option<Interruption> {
     let Some(member) = members.iter().find(|member| member.name == instance.node) else {
-        return Interruption::Loss;
+        return Some(Interruption::Loss);
     };
-    match &member.report {
+    Some(match &member.report {
         // If it is blocked, it could not record whether the job was the cause.
         Some(report) if report.incarnation == instance.incarnation => {
             if report.is_blocked {
@@ -357,15 +407,22 @@ fn classify(instance: &JobInstance, members: &[MemberHealth]) -> Interruption {
             let seen = || reports().filter_map(|report| report.peers.get(&member.id));
             if seen().any(|incarnation| *incarnation != Some(instance.incarnation)) {
                 Interruption::Crash
-            } else if seen().next().is_some() || reports().any(|report| report.started_after_crash)
-            {
+            } else if seen().next().is_some() {
+                match (port, frozen_for) {
+                    (PortState::Closed, _) => Interruption::Crash,
+                    (_, Some(time)) if time >= FREEZE_TIMEOUT => Interruption::Loss,
+                    // The listen queue of a frozen process fills up.
+                    (PortState::Frozen, _) | (PortState::Unreachable, Some(_)) => return None,
+                    (PortState::Served | PortState::Unreachable, _) => Interruption::Loss,
+                }
+            } else if reports().any(|report| report.started_after_crash) {
                 Interruption::Loss
             } else {
                 // The whole cluster was stopped, and this member is not back yet.
                 Interruption::Shutdown
             }
         }
-    }
+    })
 }
 
 /// A member that is down may never return, but a blocked one has an alert, and can be restarted.
@@ -412,7 +469,27 @@ mod tests {
             ("all nodes lost power", None, process(9, true), Loss),
         ] {
             let members = [member(1, report), member(2, Some(witness))];
-            assert_eq!(classify(&instance, &members), expected, "{case}");
+            let found = classify(&instance, &members, PortState::Unreachable, None);
+            assert_eq!(found, Some(expected), "{case}");
+        }
+    }
+
+    #[test]
+    fn a_job_waits_for_a_frozen_process_for_a_limited_time() {
+        let instance = JobInstance { node: "n1".to_owned(), incarnation: 7, ..<_>::default() };
+        let witness = HealthReport { peers: [(1, Some(7))].into(), ..<_>::default() };
+        let members = [member(1, None), member(2, Some(witness))];
+        let briefly = Some(FREEZE_TIMEOUT / 2);
+        for (port, frozen_for, expected) in [
+            (PortState::Frozen, None, None),
+            (PortState::Frozen, briefly, None),
+            (PortState::Unreachable, briefly, None),
+            (PortState::Served, briefly, Some(Loss)),
+            (PortState::Closed, None, Some(Crash)),
+            (PortState::Frozen, Some(FREEZE_TIMEOUT), Some(Loss)),
+        ] {
+            let found = classify(&instance, &members, port, frozen_for);
+            assert_eq!(found, expected, "{port:?} {frozen_for:?}");
         }
     }
 

@@ -29,6 +29,9 @@ impl Cluster {
     /// Code on other threads keeps running, such as `spawn_blocking` and the test's own calls of
     /// [`Cluster::store`]. Stopping or killing a node resumes it first.
     ///
+    /// The node looks like one that is writing a core dump, so the jobs that it was running wait until it
+    /// is resumed, for at most two minutes. After a [partition](Cluster::partition), they move within seconds.
+    ///
     /// ```
     /// use hearth::{App, Key, testing::Cluster};
     ///

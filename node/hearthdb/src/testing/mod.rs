@@ -201,7 +201,7 @@ impl Cluster {
     /// next `await`, its connections are closed, and it hands over nothing.
     ///
     /// The jobs that it was running may have caused the crash, so they wait until it is
-    /// [restarted](Cluster::restart). To see them move at once, [pause](Cluster::pause) it.
+    /// [restarted](Cluster::restart). To see them move, [partition](Cluster::partition) it instead.
     pub fn kill(&mut self, node: usize) {
         self.resume(node);
         self.members[node].node.take().into_iter().for_each(Node::kill);

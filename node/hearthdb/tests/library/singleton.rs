@@ -70,7 +70,7 @@ async fn former_instance_cannot_commit() {
 
 #[tokio::test]
 #[ignore = "slow: waits for sessions to expire"]
-async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
+async fn moves_after_a_stop_a_crash_and_a_partition_and_ends_without_a_quorum() {
     let (app, mut instances) = reporting_app();
     let mut cluster = Cluster::start_with(3, app, config(["--request-timeout=50s"])).await.unwrap();
     let mut instance = within_timeout(instances.recv()).await.unwrap();
@@ -91,6 +91,9 @@ async fn moves_after_a_stop_and_a_crash_and_ends_without_a_quorum() {
             cluster.restart(node).await.unwrap();
         }
     }
+    cluster.partition(&[holder(&cluster).await]);
+    instance = within_timeout(instances.recv()).await.unwrap();
+    cluster.heal();
     let node = holder(&cluster).await;
     let others = [(node + 1) % 3, (node + 2) % 3];
     others.into_iter().for_each(|other| cluster.kill(other));

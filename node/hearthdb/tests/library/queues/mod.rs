@@ -265,6 +265,14 @@ async fn a_job_commits_once_although_its_nodes_pause_and_crash() {
     let paused = [attempts.next().await, attempts.next().await];
     let node = worker_node(&cluster).await;
     cluster.pause(node);
+    let other = cluster.store((node + 1) % 3);
+    let is_found_frozen = async || {
+        let record = other.get(Key::<serde_json::Value>::new("hearth/jobs/hearth/queues/q")).await;
+        record.unwrap().unwrap().value["frozen_at_ms"].is_u64()
+    };
+    wait_until("the queue waits for the paused node", is_found_frozen).await;
+    assert!(attempts.0.is_empty());
+    cluster.advance_clock(Duration::from_secs(120)).await.unwrap();
     let (survivor, _crashing) = (attempts.next().await, attempts.next().await);
     cluster.resume(node);
     for Attempt { job, payload, .. } in paused {

@@ -215,7 +215,7 @@ impl PeerRegistry {
         Ok(connection)
     }
 
-    fn endpoint(&self, address: &str) -> Arc<Endpoint> {
+    pub(crate) fn endpoint(&self, address: &str) -> Arc<Endpoint> {
         let mut endpoints = self.endpoints.lock();
         if endpoints.len() >= ENDPOINTS_MAX {
             endpoints.clear();
