@@ -21,7 +21,7 @@ use crate::store::leader_router::LeaderRouter;
 use crate::store::read_barrier::ReadBarrier;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval while writes and readiness wait for the first result.
+/// The maximum interval while writes and readiness wait for the first result.
 const FIRST_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -36,14 +36,24 @@ pub(in crate::store) struct ApplicationMonitor {
 
 impl ApplicationMonitor {
     pub(in crate::store) async fn run(self, failure: watch::Sender<Option<String>>) {
+        let mut applied = self.reads.state.subscribe();
         loop {
+            applied.mark_unchanged();
             if let Err(reason) = self.check().await {
                 self.is_checked.store(false, Ordering::Relaxed);
                 failure.send_replace(Some(reason));
                 return;
             }
-            let is_checked = self.is_checked.load(Ordering::Relaxed);
-            sleep(if is_checked { CHECK_INTERVAL } else { FIRST_CHECK_INTERVAL }).await;
+            if self.is_checked.load(Ordering::Relaxed) {
+                sleep(CHECK_INTERVAL).await;
+            } else {
+                // The next entry is likely to be a new leader's first, or the name.
+                tokio::select! {
+                    biased;
+                    Ok(()) = applied.changed() => {}
+                    () = sleep(FIRST_CHECK_INTERVAL) => {}
+                }
+            }
         }
     }
 
