@@ -257,7 +257,7 @@ fn run(
             runtimes,
         }));
         // This also completes if the node is dropped.
-        let stop = async { drop(commands.wait_for(|it| *it != Command::Run).await) };
+        let stop = async { drop(commands.wait_for(|it| *it == Command::Stop).await) };
         let stopping = serving.run_until(stop).await?;
         let failure = stopping.failure.clone();
         anyhow::Ok(stopping.finish().await.map(|()| failure))
