@@ -22,6 +22,7 @@ use self::faults::BlockedWorker;
 use self::network::{Network, Port, Relay, node_name};
 use crate::app::App;
 use crate::config::builder::Config;
+use crate::config::options::NodeOptions;
 use crate::embedded::Node;
 use crate::error::{NodeError, NodeErrorKind};
 
@@ -284,9 +285,7 @@ impl Cluster {
         } else {
             member.app = None;
         }
-        let mut options = app.resolve(&config)?;
-        // The directory and the ports are new, so no existing cluster can have this node as a member.
-        options.store.bootstrap.discovery_period = Duration::ZERO;
+        let mut options = node_options(&app, &config)?;
         options.store.clock_shift = ClockShift::new(self.clock_shift_ms.subscribe());
         let started = app.start_with(options).await?;
         let started = member.node.insert(started);
@@ -312,6 +311,13 @@ impl Cluster {
     }
 }
 
+fn node_options(app: &App, config: &Config) -> Result<NodeOptions, NodeError> {
+    let mut options = app.resolve(config)?;
+    // The directory and the ports are new, so no existing cluster can have this node as a member.
+    options.store.bootstrap.discovery_period = Duration::ZERO;
+    Ok(options)
+}
+
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let urls = Vec::from_iter((0..self.members.len()).map(|node| self.url(node)));
@@ -322,5 +328,20 @@ impl fmt::Debug for Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         (0..self.members.len()).for_each(|node| self.kill(node));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_real_node_listens_for_an_existing_cluster() {
+        let app = || App::new("test", "0");
+        let cluster = Cluster::start(1, app).await.unwrap();
+        let config = &cluster.members[0].config;
+        let listens = |options: NodeOptions| !options.store.bootstrap.discovery_period.is_zero();
+        assert!(!listens(node_options(&app(), config).unwrap()));
+        assert!(listens(app().resolve(config).unwrap()));
     }
 }
