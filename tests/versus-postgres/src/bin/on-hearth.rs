@@ -3,10 +3,18 @@
 use std::process::ExitCode;
 
 use axum::extract::Path;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use hearth::{App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Store, Table};
-use versus_postgres::{PAGE_ROWS, PageRow, Post, SEED_BALANCE, Totals, USERS, new_id};
+use futures_util::TryStreamExt;
+use hearth::{
+    App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Store, Table, Transaction,
+};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use versus_postgres::{
+    PAGE_ROWS, PageRow, Post, SEED_BALANCE, SEED_POSTS, TOPICS, Totals, USERS, new_id,
+};
 
 const AUTHORS: Table<String, i64> = Table::new("authors/");
 const POSTS: Table<Post, i64> = Table::new("posts/");
@@ -41,6 +49,9 @@ pub fn main() -> ExitCode {
         // An application would add the layer to its whole router.
         .route("/local-get/{id}", get(by_id).layer(LocalReads::new()))
         .route("/local-page/{topic}", get(page).layer(LocalReads::new()))
+        .route("/live/{topic}", get(live_page))
+        .route("/publish", post(insert))
+        .route("/hold/{queries}", post(hold))
         .route("/transfer/{from}/{to}", post(transfer))
         .route("/hot", post(hot))
         .route("/hot-add", post(hot_add))
@@ -80,17 +91,46 @@ async fn insert(store: Store, Json(post): Json<Post>) -> Result<Json<i64>> {
 }
 
 async fn page(store: Store, Path(topic): Path<i64>) -> Result<Json<Vec<PageRow>>> {
-    store
-        .transact(async |tx| {
-            let mut rows = Vec::new();
-            for entry in tx.list(BY_TOPIC.equal(topic)).reverse().limit(PAGE_ROWS).await? {
-                let post = entry.value;
-                let author = tx.get(AUTHORS.key(post.author)).await?;
-                rows.push(PageRow { post, author_name: author.ok_or_else(Error::not_found)? });
-            }
-            Ok(Json(rows))
-        })
-        .await
+    store.transact(async |tx| read_page(tx, topic, None).await).await.map(Json)
+}
+
+/// Returns the newest posts of a topic, or those that precede a post.
+async fn read_page(tx: &Transaction, topic: i64, before: Option<i64>) -> Result<Vec<PageRow>> {
+    let mut posts = tx.list(BY_TOPIC.equal(topic)).reverse().limit(PAGE_ROWS);
+    if let Some(id) = before {
+        posts = posts.after(id);
+    }
+    let mut rows = Vec::new();
+    for entry in posts.await? {
+        let post = entry.value;
+        let author = tx.get(AUTHORS.key(post.author)).await?;
+        rows.push(PageRow { post, author_name: author.ok_or_else(Error::not_found)? });
+    }
+    Ok(rows)
+}
+
+async fn live_page(store: Store, Path(topic): Path<i64>) -> Result<Response> {
+    Ok(hearth::sse(store.live(async move |tx| read_page(tx, topic, None).await).await?))
+}
+
+/// Replaces the waiting queries. Each has another page of the seed posts, and needs no connection.
+async fn hold(store: Store, Path(queries): Path<i64>) -> Result<()> {
+    static TASKS: Mutex<Option<JoinSet<()>>> = Mutex::const_new(None);
+    let mut tasks = TASKS.lock().await;
+    let tasks = tasks.get_or_insert_default();
+    tasks.shutdown().await;
+    for number in 0..queries {
+        let topic = number % TOPICS;
+        let before = Some(SEED_POSTS - 4 * number);
+        let mut results = store.live(async move |tx| read_page(tx, topic, before).await).await?;
+        results.try_next().await?;
+        tasks.spawn(async move {
+            let result = results.try_next().await.map(drop);
+            eprintln!("a query that should only wait has yielded {result:?}");
+            std::process::abort();
+        });
+    }
+    Ok(())
 }
 
 async fn transfer(store: Store, Path((from, to)): Path<(i64, i64)>) -> Result<()> {

@@ -1,14 +1,19 @@
 //! The service on PostgreSQL. Every statement is prepared, and every route but `/hot` needs one.
 
+use std::sync::LazyLock;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use axum::response::{IntoResponse, Response};
+use axum::response::sse::Event;
+use axum::response::{IntoResponse, Response, Sse};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use deadpool_postgres::{Manager, Pool};
+use futures_util::stream;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio_postgres::types::ToSql;
-use tokio_postgres::{NoTls, Row};
+use tokio_postgres::{AsyncMessage, NoTls, Row};
 use versus_postgres::{
     BODY_BYTES, BoxError, PageRow, Post, SEED_AUTHORS, SEED_BALANCE, SEED_POSTS, TOPICS, Totals,
     USERS, new_id, serve,
@@ -25,6 +30,10 @@ const SCHEMA: &str = "
     create table age (id bigserial, name text not null,
         age smallint not null check (age between 0 and 150));
     create index on age (name, id);";
+
+/// Wakes the subscribers of each topic.
+static CHANGES: LazyLock<Vec<watch::Sender<()>>> =
+    LazyLock::new(|| (0..TOPICS).map(|_| watch::Sender::new(())).collect());
 
 type Db = State<Pool>;
 type Result<T, E = Failure> = std::result::Result<T, E>;
@@ -47,6 +56,8 @@ async fn main() -> Result<(), BoxError> {
         .route("/get/{id}", get(by_id))
         .route("/insert", post(insert))
         .route("/page/{topic}", get(page))
+        .route("/live/{topic}", get(live_page))
+        .route("/publish", post(publish))
         .route("/transfer/{from}/{to}", post(transfer))
         .route("/hot", post(hot))
         .route("/hot-add", post(hot_add))
@@ -55,7 +66,44 @@ async fn main() -> Result<(), BoxError> {
         .route("/seed", post(seed))
         .route("/totals", get(totals))
         .with_state(pool(primary)?);
+    let _listener = listen(primary).await?;
     serve(address, router).await
+}
+
+/// Receives the notifications for this instance, until the result is dropped.
+async fn listen(primary: &str) -> Result<tokio_postgres::Client, BoxError> {
+    let (client, mut connection) = tokio_postgres::connect(primary, NoTls).await?;
+    tokio::spawn(async move {
+        while let Some(message) = std::future::poll_fn(|cx| connection.poll_message(cx)).await {
+            if let AsyncMessage::Notification(change) = message.expect("LISTEN has failed") {
+                let topic: usize = change.payload().parse().expect("the payload is a topic");
+                CHANGES[topic].send_replace(());
+            }
+        }
+    });
+    client.batch_execute("listen posts").await?;
+    Ok(client)
+}
+
+async fn publish(db: Db, Json(post): Json<Post>) -> Result<Json<i64>> {
+    let sql = "with new as (insert into post values ($1, $2, $3, $4, $5) returning topic)
+        select pg_notify('posts', topic::text) from new";
+    let id = new_id();
+    query(db, sql, &[&id, &post.slug, &post.topic, &post.author, &post.body]).await?;
+    Ok(Json(id))
+}
+
+/// Reads the page at once, and after each notification. A standby might not have the post yet.
+async fn live_page(db: Db, Path(topic): Path<i64>) -> Result<Response> {
+    let mut changes = CHANGES.get(usize::try_from(topic)?).ok_or("no such topic")?.subscribe();
+    changes.mark_changed();
+    let events = stream::try_unfold((db, changes), move |(db, mut changes)| async move {
+        changes.changed().await?;
+        let Json(rows) = page(db.clone(), Path(topic)).await.map_err(|failure| failure.0)?;
+        let event = Event::default().data(serde_json::to_string(&rows)?);
+        Ok::<_, BoxError>(Some((event, (db, changes))))
+    });
+    Ok(Sse::new(events).into_response())
 }
 
 async fn by_id(db: Db, Path(id): Path<i64>) -> Result<Json<Post>> {
