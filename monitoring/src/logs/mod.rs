@@ -163,6 +163,11 @@ pub fn with_request_id<F: Future>(id: HeaderValue, future: F) -> impl Future<Out
     REQUEST_ID.scope(id, future.instrument(span))
 }
 
+/// Returns the ID of the enclosing [`with_request_id`].
+pub fn current_request_id() -> Option<HeaderValue> {
+    REQUEST_ID.try_with(HeaderValue::clone).ok()
+}
+
 /// Logs each panic as one line. The default hook still prints its multi-line report to standard
 /// error, which works even if the process aborts before the log is flushed.
 fn log_panics() {

@@ -4,13 +4,15 @@ use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 
 use axum::Extension;
-use axum::body::to_bytes;
 use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::sse::{Event, KeepAlive};
 use axum::response::{IntoResponse, Response, Sse};
 use futures_util::stream::{self, Stream, StreamExt};
+use hearthdb_api::error::ProblemDetails;
+use hearthdb_monitoring::logs::current_request_id;
 use hearthdb_server::request::streams::IsStream;
+use hearthdb_store::backend::UnloggedError;
 use hearthdb_store::{Error, QueryResult, Result};
 use serde::Serialize;
 
@@ -25,17 +27,16 @@ use crate::response::{EVENT_STREAM, X_ACCEL_BUFFERING};
 pub fn sse<R: Serialize>(
     results: impl Stream<Item = Result<QueryResult<R>>> + Send + 'static,
 ) -> Response {
-    let events = Box::pin(AssertUnwindSafe(results).catch_unwind().map(|result| {
-        let result = result.map_err(|_| Error::internal("a live query panicked"))?;
-        let QueryResult { value, revision, .. } = result?;
-        let json = serde_json::to_string(&value).map_err(Error::internal)?;
-        Ok(Event::default().id(revision.to_string()).data(json))
-    }));
-    let until_error = stream::unfold(Some(events), |events| async move {
+    let request_id = current_request_id();
+    let events = AssertUnwindSafe(results).catch_unwind().map(move |result| {
+        let result = result.unwrap_or_else(|_| Err(Error::internal("it panicked")));
+        result.and_then(result_event).map_err(|error| error_event(&error, request_id.as_ref()))
+    });
+    let until_error = stream::unfold(Some(Box::pin(events)), |events| async move {
         let mut events = events?;
         Some(match events.next().await? {
             Ok(event) => (Ok::<_, Infallible>(event), Some(events)),
-            Err(error) => (Ok(Box::pin(error_event(error)).await), None),
+            Err(last) => (Ok(last), None),
         })
     });
     let headers =
@@ -44,10 +45,22 @@ pub fn sse<R: Serialize>(
     (headers, Extension(IsStream), body).into_response()
 }
 
-/// The response of an error keeps its private details from the client, and logs them.
-async fn error_event(error: Error) -> Event {
-    let body = error.into_response().into_body();
-    // A body that is in memory cannot fail.
-    let json = to_bytes(body, usize::MAX).await.unwrap_or_default();
-    Event::default().event("error").data(String::from_utf8_lossy(&json).trim_end())
+fn result_event<R: Serialize>(result: QueryResult<R>) -> Result<Event> {
+    let json = serde_json::to_string(&result.value).map_err(Error::internal)?;
+    Ok(Event::default().id(result.revision.to_string()).data(json))
+}
+
+/// Like the response of an error, this logs the details that the client must not see.
+fn error_event(error: &Error, request_id: Option<&HeaderValue>) -> Event {
+    let request_id = request_id.and_then(|id| id.to_str().ok()).unwrap_or_default();
+    if let Some(unlogged) = error.clone().into_response().extensions_mut().remove::<UnloggedError>()
+    {
+        unlogged.log(request_id, "live query");
+    }
+    let details = ProblemDetails {
+        retryable: error.is_retryable(),
+        request_id: request_id.into(),
+        ..ProblemDetails::new(error.response_code(), error.detail())
+    };
+    Event::default().event("error").data(details.to_json().trim_end())
 }

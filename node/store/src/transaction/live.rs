@@ -44,8 +44,9 @@ impl Store {
     /// linearizable. The closure runs again only when the stream is polled, so a slow consumer skips
     /// to the latest state. A result may equal the previous one.
     ///
-    /// The closure must depend only on what it reads through `tx`, and not on the time. As in
-    /// [`Store::transact`], each run uses a clone of it. The stream continues through failovers.
+    /// The closure must depend only on what it reads through `tx`, and not on the time. Each run uses a
+    /// clone of it. In a handler, write `async move`, because the stream outlives the handler. Unlike that
+    /// of [`Store::transact`], its error type must be [`Error`]. The stream continues through failovers.
     ///
     /// # Errors
     /// An error of the first run is returned by this call. A later one is the last item of the stream.

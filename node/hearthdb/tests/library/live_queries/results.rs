@@ -160,7 +160,8 @@ async fn results_and_the_last_error_are_server_sent_events() -> Result<()> {
     for (version, poison) in VERSIONS.into_iter().zip([json!("a secret"), json!(0)]) {
         let mut connection = Connection::open(address(&cluster, 0), version).await;
         let first = store.put(MARKER, &1).await?;
-        let response = connection.send(request("GET /", &[], ())).await.unwrap();
+        let id = [("x-request-id", "page-1")];
+        let response = connection.send(request("GET /", &id, ())).await.unwrap();
         assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");
         assert_eq!(response.headers()["x-accel-buffering"], "no");
         let mut body = response.into_body().into_data_stream();
@@ -172,6 +173,7 @@ async fn results_and_the_last_error_are_server_sent_events() -> Result<()> {
         store.put(Key::<Value>::new("marker"), &poison).await?;
         let error = String::from_utf8(event().await.unwrap().into()).unwrap();
         assert!(error.starts_with("event: error\ndata: {"), "{error}");
+        assert!(error.contains(r#""request_id":"page-1""#), "{error}");
         assert!(!error.contains("marker") && !error.contains("secret"), "{error}");
         assert!(event().await.is_none_or(|rest| rest.is_empty()));
 
