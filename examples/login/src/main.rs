@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use axum::{Form, Router};
-use axum_login::tower_sessions::SessionManagerLayer;
+use axum::{Extension, Form, Router};
+use axum_login::tower_sessions::{Session, SessionManagerLayer};
 use axum_login::{AuthManagerLayerBuilder, AuthSession, AuthUser, AuthnBackend};
 use hearth::{App, Code, Error, Result, Store, Table, WebSessionStore};
 use serde::{Deserialize, Serialize};
@@ -45,9 +45,15 @@ async fn sign_up(store: Store, Form(Login { name, password }): Form<Login>) -> R
     }
 }
 
-async fn log_in(auth: AuthSession<Users>, Form(login): Form<Login>) -> Result<()> {
+async fn log_in(
+    auth: AuthSession<Users>,
+    Extension(session): Extension<Session>,
+    Form(login): Form<Login>,
+) -> Result<()> {
     let user = auth.authenticate(login).await.map_err(Error::internal)?;
     let user = user.ok_or_else(|| Error::new(Code::Unauthenticated, "wrong name or password"))?;
+    // Every login gets a new session ID, even if the browser was logged in before.
+    session.cycle_id().await.map_err(Error::internal)?;
     auth.login(&user).await.map_err(Error::internal)
 }
 

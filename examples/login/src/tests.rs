@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::Extension;
 use axum::extract::Path;
 use axum_login::tower_sessions::cookie::time::{Duration, OffsetDateTime, PrimitiveDateTime};
 use axum_login::tower_sessions::session::{Id, Record};
-use axum_login::tower_sessions::{Session, SessionStore, session_store};
+use axum_login::tower_sessions::{SessionStore, session_store};
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{Config, Key, LocalReads};
@@ -60,9 +59,10 @@ async fn a_login_is_valid_on_every_node_and_survives_the_leader() {
 
     let refused = send(&cluster, leader, "POST /login", "", "name=ann&password=guess").await;
     assert_eq!((refused.status, refused.cookie), (401, None));
-    let cookie = &send(&cluster, leader, "POST /login", "", ann).await.cookie.unwrap();
+    let old = &send(&cluster, leader, "POST /login", "", ann).await.cookie.unwrap();
+    let cookie = &send(&cluster, third, "POST /login", old, ann).await.cookie.unwrap();
     assert_eq!(send(&cluster, second, "GET /me", cookie, "").await.text, "ann");
-    assert_eq!(send(&cluster, second, "GET /me", "", "").await.status, 401);
+    assert_eq!(send(&cluster, second, "GET /me", old, "").await.status, 401);
 
     cluster.kill(leader);
     assert_eq!(send(&cluster, second, "GET /me", cookie, "").await.text, "ann");
