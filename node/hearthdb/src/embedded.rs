@@ -93,14 +93,14 @@ impl App {
     /// failures, such as those of the data directory and of the setup.
     pub async fn start(self, config: Config) -> Result<Node, NodeError> {
         let options = self.resolve(&config)?;
-        self.start_with(options).await
+        self.start_resolved(options).await
     }
 
     pub(crate) fn resolve(&self, config: &Config) -> Result<NodeOptions, NodeError> {
         config.resolve(&self.program).map_err(|error| NodeError::new(NodeErrorKind::Config, error))
     }
 
-    pub(crate) async fn start_with(self, options: NodeOptions) -> Result<Node, NodeError> {
+    pub(crate) async fn start_resolved(self, options: NodeOptions) -> Result<Node, NodeError> {
         let (command, commands) = watch::channel(Command::Run);
         let (exited, exit) = watch::channel(None);
         let (listens, listening) = oneshot::channel();

@@ -23,7 +23,7 @@ impl ClockShift {
     }
 
     /// Waits until the shift exceeds `seen_ms`, which may be never.
-    pub async fn exceeds(&self, seen_ms: u64) {
+    pub async fn wait_until_above(&self, seen_ms: u64) {
         if let Some(mut shift_ms) = self.0.clone()
             && shift_ms.wait_for(|shift_ms| *shift_ms > seen_ms).await.is_ok()
         {

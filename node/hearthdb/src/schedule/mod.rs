@@ -131,7 +131,7 @@ impl ScheduleRunner {
             loop {
                 let shift_ms = host.raft.clock_shift().as_ms();
                 let wait = self.tick(&host, &mut clock, shift_ms).await;
-                drop(timeout(wait, host.raft.clock_shift().exceeds(shift_ms)).await);
+                drop(timeout(wait, host.raft.clock_shift().wait_until_above(shift_ms)).await);
             }
         };
         tokio::select! {

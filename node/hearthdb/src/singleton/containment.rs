@@ -405,17 +405,17 @@ fn classify(
         None => {
             let reports = || members.iter().filter_map(|other| other.report.as_ref());
             let seen = || reports().filter_map(|report| report.peers.get(&member.id));
+            let is_known = seen().next().is_some();
+            // The listen queue of a frozen process fills up.
+            let is_frozen =
+                port == PortState::Frozen || port == PortState::Unreachable && frozen_for.is_some();
             if seen().any(|incarnation| *incarnation != Some(instance.incarnation)) {
                 Interruption::Crash
-            } else if seen().next().is_some() {
-                match (port, frozen_for) {
-                    (PortState::Closed, _) => Interruption::Crash,
-                    (_, Some(time)) if time >= FREEZE_TIMEOUT => Interruption::Loss,
-                    // The listen queue of a frozen process fills up.
-                    (PortState::Frozen, _) | (PortState::Unreachable, Some(_)) => return None,
-                    (PortState::Served | PortState::Unreachable, _) => Interruption::Loss,
-                }
-            } else if reports().any(|report| report.started_after_crash) {
+            } else if is_frozen && frozen_for.is_none_or(|time| time < FREEZE_TIMEOUT) {
+                return None;
+            } else if port == PortState::Closed && (is_known || frozen_for.is_some()) {
+                Interruption::Crash
+            } else if is_known || reports().any(|report| report.started_after_crash) {
                 Interruption::Loss
             } else {
                 // The whole cluster was stopped, and this member is not back yet.
@@ -484,13 +484,17 @@ mod tests {
             (PortState::Frozen, None, None),
             (PortState::Frozen, briefly, None),
             (PortState::Unreachable, briefly, None),
-            (PortState::Served, briefly, Some(Loss)),
+            (PortState::Responsive, briefly, Some(Loss)),
             (PortState::Closed, None, Some(Crash)),
             (PortState::Frozen, Some(FREEZE_TIMEOUT), Some(Loss)),
         ] {
             let found = classify(&instance, &members, port, frozen_for);
             assert_eq!(found, expected, "{port:?} {frozen_for:?}");
         }
+        // The other nodes have been restarted, and have never seen the process.
+        let members = [member(1, None), member(2, Some(HealthReport::default()))];
+        assert_eq!(classify(&instance, &members, PortState::Frozen, None), None);
+        assert_eq!(classify(&instance, &members, PortState::Closed, briefly), Some(Crash));
     }
 
     #[test]

@@ -39,8 +39,10 @@ impl Cluster {
     /// [`Once`](crate::Once) forgets the results whose window has ended.
     ///
     /// Jobs whose delay, time or backoff has passed start promptly, but this does not wait for them. A
-    /// [schedule](crate::App::schedule) gets one job, for the latest slot that was skipped. If a running
-    /// attempt fails, the skipped time counts toward its backoff, which has up to a quarter of jitter.
+    /// [schedule](crate::App::schedule) gets one job, for the latest slot that was skipped. To get one for
+    /// each slot, wait for that job before the next advance. If a running attempt fails, the skipped time
+    /// counts toward its backoff, which has up to a quarter of jitter. A write
+    /// that is waiting for a failover may fail with an unknown outcome.
     ///
     /// `SystemTime::now`, Tokio's timers, a queue's timeout, and sessions and their locks keep real time.
     /// So do not compute the time for [`Enqueue::at`](crate::request::Enqueue::at) from the system's

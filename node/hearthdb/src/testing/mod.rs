@@ -287,7 +287,7 @@ impl Cluster {
         }
         let mut options = node_options(&app, &config)?;
         options.store.clock_shift = ClockShift::new(self.clock_shift_ms.subscribe());
-        let started = app.start_with(options).await?;
+        let started = app.start_resolved(options).await?;
         let started = member.node.insert(started);
         member.store = Some(started.store());
         let _runtime = started.runtimes.node.enter();

@@ -117,7 +117,7 @@ impl<'a> Dispatcher<'a> {
                 Ok(()) = stopped.changed() => break,
                 Some(result) = self.tasks.join_next_with_id() => self.end(result),
                 _ = changed, if self.free_slots() > 0 => {}
-                () = self.raft.clock_shift().exceeds(shift_ms) => {}
+                () = self.raft.clock_shift().wait_until_above(shift_ms) => {}
             }
         }
         // A worker of the previous release would run the claimed jobs again at once.

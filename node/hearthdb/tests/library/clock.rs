@@ -1,13 +1,15 @@
 //! Tests that skip time.
 
+use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 
+use futures_util::future::join_all;
 use hearth::testing::Cluster;
-use hearth::{Code, Job, Key, Queue, Schedule, Table};
+use hearth::{Code, Job, Key, Outcome, Queue, Schedule, Table};
 use tokio::sync::mpsc;
 
 use crate::backends::{remote, write};
-use crate::{config, empty_app, start, within_timeout};
+use crate::{config, empty_app, start, wait_until, within_timeout};
 
 const HOUR: Duration = Duration::from_secs(3600);
 const DAY: Duration = Duration::from_secs(24 * 3600);
@@ -128,6 +130,32 @@ async fn a_schedule_gets_a_job_for_each_advance_even_right_after_the_start() {
         assert!(previous < slot, "{previous:?} {slot:?}");
         previous = slot;
     }
+}
+
+#[tokio::test]
+async fn a_write_that_awaits_a_failover_is_not_applied_twice() {
+    const COUNT: Key<i64> = Key::new("count");
+    let config = config(["--request-timeout=50s"]);
+    let mut cluster = Cluster::start_with(3, empty_app, config).await.unwrap();
+    let leader = cluster.leader().await.unwrap();
+    let store = cluster.store((leader + 1) % 3);
+    let is_done = Cell::new(false);
+    let started = Cell::new(0);
+    let writer = async |_| {
+        while !is_done.get() {
+            started.set(started.get() + 1);
+            let result = store.add(COUNT, 1).await;
+            assert!(result.as_ref().err().is_none_or(|it| it.outcome() == Outcome::Unknown));
+        }
+    };
+    let faults = async {
+        wait_until("some writes", async || started.get() > 64).await;
+        cluster.kill(leader);
+        is_done.set(true);
+        cluster.advance_clock(HOUR).await.unwrap();
+    };
+    tokio::join!(join_all((0..16).map(writer)), faults);
+    assert!(store.add(COUNT, 0).await.unwrap() <= started.get());
 }
 
 #[tokio::test]

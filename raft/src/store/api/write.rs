@@ -113,6 +113,7 @@ impl RaftStore {
         // Set once an attempt may have been applied. A later rejection does not make the outcome
         // known again.
         let mut unknown_outcome_reason = None;
+        let shift_ms = self.clock_shift().as_ms();
         let error = loop {
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
             let attempt = match delivery {
@@ -139,7 +140,9 @@ impl RaftStore {
             if let Some(reason) = self.membership.removal_reason() {
                 break WriteError::Removed(reason);
             }
-            if waited.is_err() {
+            // If a test has skipped that much time, the first response may no longer be cached.
+            let skipped = Duration::from_millis(self.clock_shift().as_ms() - shift_ms);
+            if waited.is_err() || unknown_outcome_reason.is_some() && skipped > timeout {
                 break WriteError::NoLeader { waited: started.elapsed() };
             }
         };

@@ -28,7 +28,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortState {
     /// A process ended the connection too. That may be a proxy.
-    Served,
+    Responsive,
     /// The kernel accepted the connection, but no process reacted. It may be stopped, starved, or
     /// writing a core dump.
     Frozen,
@@ -75,7 +75,7 @@ impl Endpoint {
             let mut stream = timeout(PROBE_TIMEOUT, self.dial()).await??;
             let end = async {
                 stream.shutdown().await?;
-                stream.read(&mut [0]).await.map(|_| PortState::Served)
+                stream.read(&mut [0]).await.map(|_| PortState::Responsive)
             };
             timeout(PROBE_TIMEOUT, end).await.unwrap_or(Ok(PortState::Frozen))
         };
