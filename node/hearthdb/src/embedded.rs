@@ -184,6 +184,12 @@ impl Node {
 
     /// Stops the node's tasks wherever they are, and blocks until they have ended.
     pub(crate) fn kill(self) {
+        // The last tasks could otherwise record that the others have ended, as after a shutdown.
+        if let Some(state) = self.context.state()
+            && let Some(store) = state.store.get()
+        {
+            store.stop_writes();
+        }
         self.command.send_replace(Command::Kill);
         // This fails only after a panic, which the panic hook has already reported.
         drop(self.thread.join());

@@ -99,6 +99,8 @@ pub struct RaftStore {
     caught_up: watch::Receiver<bool>,
     /// Whether the cluster is known to accept this node's application. Writes wait for it.
     is_application_checked: Arc<AtomicBool>,
+    /// Set by [`RaftStore::stop_writes`].
+    has_stopped_writes: AtomicBool,
     started_after_crash: bool,
     failure: watch::Receiver<Option<String>>,
     tasks: Vec<JoinHandle<()>>,

@@ -153,3 +153,32 @@ async fn writes_through_a_killed_leader_end() {
     timeout(crate::TIMEOUT, join(join_all((0..16).map(writer)), kill)).await.unwrap();
     cluster.restart(0).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_killed_node_writes_nothing_while_its_tasks_end() {
+    struct WriteOnDrop(Store);
+    impl Drop for WriteOnDrop {
+        fn drop(&mut self) {
+            let write = || {
+                let runtime = tokio::runtime::Runtime::new().unwrap();
+                drop(runtime.block_on(async { self.0.put(TOTAL, &1).await }));
+            };
+            std::thread::scope(|scope| drop(scope.spawn(write)));
+        }
+    }
+
+    let app = || {
+        empty_app().setup(async |app, (), node| {
+            let guard = WriteOnDrop(node.store());
+            tokio::spawn(async move {
+                let _guard = guard;
+                std::future::pending::<()>().await;
+            });
+            Ok(app)
+        })
+    };
+    let mut cluster = Cluster::start(1, app).await.unwrap();
+    cluster.kill(0);
+    cluster.restart(0).await.unwrap();
+    assert!(cluster.store(0).get(TOTAL).await.unwrap().is_none());
+}

@@ -95,6 +95,12 @@ impl RaftStore {
         .await
     }
 
+    /// Fails every later write with [`WriteError::NoLeader`]. A node that is killed within a process
+    /// needs this, because its tasks do not all end at the same instant.
+    pub fn stop_writes(&self) {
+        self.has_stopped_writes.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the number of commands applied since startup that were not [`WriteContext::bulk`].
     pub fn non_bulk_write_count(&self) -> u64 {
         self.state.ordinary_writes()
@@ -115,6 +121,9 @@ impl RaftStore {
         let mut unknown_outcome_reason = None;
         let shift_ms = self.clock_shift().as_ms();
         let error = loop {
+            if self.has_stopped_writes.load(Ordering::Relaxed) {
+                break WriteError::NoLeader { waited: started.elapsed() };
+            }
             let command = encode().map_err(|error| WriteError::Invalid(error.to_string()))?;
             let attempt = match delivery {
                 _ if !self.is_application_checked.load(Ordering::Relaxed) => Attempt::NotProposed,

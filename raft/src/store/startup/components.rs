@@ -75,6 +75,7 @@ impl RaftStore {
         Self {
             read_barrier: Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone())),
             renewals: RenewalBatcher::new(Arc::clone(&router), Arc::clone(&sessions)),
+            has_stopped_writes: false.into(),
             started_after_crash: false,
             is_application_checked: Arc::new(options.application.is_none().into()),
             identity: node.identity,
