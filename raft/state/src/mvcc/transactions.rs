@@ -25,7 +25,7 @@ const BOOKKEEPING_PREFIXES: [&str; 6] = [
     "hearth/workers/",
     REVERT_KEY,
 ];
-/// Number of changes after which a scan ends with the current revision. They take about 50 ms.
+/// Number of changes after which a scan ends with the current revision. They take about 0.2 s.
 const SCANNED_CHANGES_MAX: usize = 256 << 10;
 /// Maximum length of [`Transaction::other_keys`].
 pub const OTHER_KEYS_MAX: usize = 8;
