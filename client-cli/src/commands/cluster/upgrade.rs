@@ -65,18 +65,26 @@ impl Upgrade {
             )));
         }
         if self.commit {
-            self.raise_level(client, output).await
+            self.raise_level(&cluster, client, output).await
         } else {
             report(&cluster, client, output).await
         }
     }
 
-    async fn raise_level(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+    async fn raise_level(
+        self,
+        cluster: &ClusterStatus,
+        client: &Client,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
         let force = Some(NO_DOWNGRADE_RISK.to_owned());
         let confirm = ConfirmArgs { dry_run: false, yes: self.yes, force };
         match apply_and_report(&MembershipChange::Upgrade, &confirm, client, output).await {
-            // Not a failure, so that a script can repeat the command.
             Err(Failure::Client(error)) if error.has_code(Code::NoOpChange) => {
+                if let Some(reason) = describe_outdated_members(cluster) {
+                    return Err(Failure::Failed(reason));
+                }
+                // Not a failure, so that a script can repeat the command.
                 output.note(
                     "the cluster is already at the highest feature level that its members support",
                 );
@@ -92,7 +100,7 @@ async fn report(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let reason = refusal_reason(client).await?;
+    let reason = refusal_reason(cluster, client).await?;
     match output.format {
         Format::Json => output.json(&UpgradeOutput {
             level: cluster.level,
@@ -105,10 +113,16 @@ async fn report(
 }
 
 /// Returns the reason why the leader would refuse to raise the level, if there is one.
-async fn refusal_reason(client: &Client) -> Result<Option<String>, Failure> {
+async fn refusal_reason(
+    cluster: &ClusterStatus,
+    client: &Client,
+) -> Result<Option<String>, Failure> {
     let (change, accepted) = (MembershipChange::Upgrade, Some(NO_DOWNGRADE_RISK));
     match client.change_membership(&change, ChangeMode::DryRun, accepted).await {
         Ok(_) => Ok(None),
+        Err(Error::Api(problem)) if problem.has_code(Code::NoOpChange) => {
+            Ok(describe_outdated_members(cluster).or(Some(problem.detail)))
+        }
         Err(Error::Api(problem))
             if problem.status == 409 && problem.outcome == Outcome::NotApplied =>
         {
@@ -116,6 +130,26 @@ async fn refusal_reason(client: &Client) -> Result<Option<String>, Failure> {
         }
         Err(error) => Err(error.into()),
     }
+}
+
+/// Returns the highest feature level that any member supports.
+fn highest_level(cluster: &ClusterStatus) -> u16 {
+    cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level)
+}
+
+/// Names the members that run an older release than others. If the leader is one of them, it knows no
+/// higher level, and responds as if the upgrade had been committed.
+fn describe_outdated_members(cluster: &ClusterStatus) -> Option<String> {
+    let highest_level = highest_level(cluster);
+    let is_outdated = |member: &&Member| member.level_max.is_some_and(|max| max < highest_level);
+    let outdated = cluster.members.iter().filter(is_outdated);
+    let names: Vec<_> = outdated.map(|member| member.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "some members do not support feature level {highest_level}: {}. Upgrade every member first",
+            names.join(", ")
+        )
+    })
 }
 
 fn member_level(member: &Member) -> MemberLevel<'_> {
@@ -134,8 +168,7 @@ fn print_status(
     };
     output.table(["NODE", "VERSION", "SUPPORTS"], cluster.members.iter().map(row).collect())?;
     output.line("")?;
-    let highest_level =
-        cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level);
+    let highest_level = highest_level(cluster);
     if highest_level > cluster.level {
         output.line(&format!("the cluster is at feature level {}", cluster.level))?;
         output.line(&format!(
