@@ -117,10 +117,10 @@ fn role_and_upgrade_cases() -> Cases {
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
     let latest =
         rejection("pointless_change", "the cluster is already at the latest feature level, 11");
-    let outdated_leader = vec![
-        status_reply(10, &[Some(10), Some(11), Some(11)], "host"),
-        rejection("pointless_change", "the cluster is already at the latest feature level, 10"),
-    ];
+    let old_leader =
+        rejection("pointless_change", "the cluster is already at the latest feature level, 10");
+    let with_old_leader =
+        |levels: [Option<u16>; 3]| vec![status_reply(10, &levels, "host"), old_leader.clone()];
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -145,8 +145,9 @@ fn role_and_upgrade_cases() -> Cases {
         ("upgrade -o json", vec![status_reply(11, &[Some(11)], "host"), latest.clone()]),
         ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host"), upgraded]),
         ("upgrade --commit --yes", vec![status_reply(11, &LEVELS, "host"), latest]),
-        ("upgrade", outdated_leader.clone()),
-        ("upgrade --commit --yes", outdated_leader),
+        ("upgrade", with_old_leader([Some(10), Some(11), Some(11)])),
+        ("upgrade --commit --yes", with_old_leader([Some(10), Some(11), Some(11)])),
+        ("upgrade --commit --yes", with_old_leader([Some(10); 3])),
         ("upgrade --commit --yes", vec![status_reply(9, &[Some(10)], "host")]),
     ]
 }

@@ -132,21 +132,15 @@ async fn refusal_reason(
     }
 }
 
-/// Returns the highest feature level that any member supports.
-fn highest_level(cluster: &ClusterStatus) -> u16 {
-    cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level)
-}
-
-/// Names the members that run an older release than others. If the leader is one of them, it knows no
-/// higher level, and responds as if the upgrade had been committed.
+/// Names the members that run the previous release. If the leader is one of them, it knows no higher
+/// level, and responds as if the upgrade had been committed.
 fn describe_outdated_members(cluster: &ClusterStatus) -> Option<String> {
-    let highest_level = highest_level(cluster);
-    let is_outdated = |member: &&Member| member.level_max.is_some_and(|max| max < highest_level);
+    let is_outdated = |member: &&Member| member.level_max == Some(LEVEL_OLDEST);
     let outdated = cluster.members.iter().filter(is_outdated);
     let names: Vec<_> = outdated.map(|member| member.name.as_str()).collect();
-    (!names.is_empty()).then(|| {
+    (cluster.level == LEVEL_OLDEST && !names.is_empty()).then(|| {
         format!(
-            "some members do not support feature level {highest_level}: {}. Upgrade every member first",
+            "some members still run {PREVIOUS_RELEASE}: {}. Upgrade and restart every member first",
             names.join(", ")
         )
     })
@@ -168,7 +162,8 @@ fn print_status(
     };
     output.table(["NODE", "VERSION", "SUPPORTS"], cluster.members.iter().map(row).collect())?;
     output.line("")?;
-    let highest_level = highest_level(cluster);
+    let highest_level =
+        cluster.members.iter().filter_map(|member| member.level_max).max().unwrap_or(cluster.level);
     if highest_level > cluster.level {
         output.line(&format!("the cluster is at feature level {}", cluster.level))?;
         output.line(&format!(
