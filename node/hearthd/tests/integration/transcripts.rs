@@ -33,6 +33,7 @@
 //! - `@peers stop`, `@peers go`: pause (SIGSTOP) or resume the other nodes.
 //! - `@fill 300 a/`: put 300 keys with the prefix `a/`.
 //! - `@put a`: put the key `a`, and repeat that until it is acknowledged.
+//! - `@attempt a`: put the key `a` once, and ignore the response.
 //! - `@exit 1`: expect the node to exit on its own with this code.
 //! - `@disk fails`: from now on, the node cannot write beyond 64 KiB in any file.
 //!
@@ -225,6 +226,7 @@ impl Transcript {
                     node.put_key(rest, "").starts_with("HTTP/1.1 20")
                 });
             }
+            "attempt" => drop(self.node().put_key(rest, "")),
             "exit" => assert_eq!(self.node().wait_exit_code(), Some(rest.parse().unwrap())),
             "flag" => self.flags.push(rest.to_owned()),
             "flags" => {
