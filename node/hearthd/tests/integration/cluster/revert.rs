@@ -160,6 +160,7 @@ async fn wrong_period_is_corrected_by_another_revert() {
 #[tokio::test]
 async fn random_reverts_never_change_the_sum_of_the_accounts() {
     const ACCOUNTS: usize = 12;
+    const REVERTS_MIN: usize = 10;
     let (cluster, admin) = start_single_node(&[]).await;
     let rng = &mut StdRng::seed_from_u64(seed());
     let accounts = Vec::from_iter((0..ACCOUNTS).map(|n| format!("{}/{n}", ["a", "b"][n % 2])));
@@ -168,7 +169,11 @@ async fn random_reverts_never_change_the_sum_of_the_accounts() {
             .await;
     let initial = contents(&admin).await;
     let mut files = Vec::new();
-    for round in 0..40 {
+    for round in 0..400 {
+        // Many reverts keep every transaction, and write nothing.
+        if round >= 40 && files.len() >= REVERTS_MIN {
+            break;
+        }
         for _ in 0..rng.random_range(0..4) {
             let amount = rng.random_range(1..4);
             let [from, to] = [(); 2].map(|()| accounts.choose(rng).unwrap());
@@ -194,7 +199,7 @@ async fn random_reverts_never_change_the_sum_of_the_accounts() {
         let sum: i64 = amounts.map(Result::unwrap).sum();
         assert_eq!(sum, 100 * ACCOUNTS as i64, "round {round}, {arguments}: {}", printed.stdout);
     }
-    assert!(files.len() >= 10, "only {} reverts wrote something", files.len());
+    assert!(files.len() >= REVERTS_MIN, "only {} reverts wrote something", files.len());
     revert(&cluster, &format!("a/ b/ --to {start}"), 0);
     assert_eq!(contents(&admin).await, initial);
 }
