@@ -67,6 +67,7 @@ mod transport;
 
 pub use clock::anchor::DOWNTIME_MAX;
 pub use clock::shift::ClockShift;
+pub use hearthdb_model::backup::BackupHeader;
 pub use hearthdb_state::command::accounts::{
     ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
 };
@@ -77,13 +78,11 @@ pub use hearthdb_state::command::level::index_level;
 pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
 pub use hearthdb_state::command::once_key::{UserHash, once_key, user_of};
 pub use hearthdb_state::command::op::{
-    AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, CONTENT_TYPE_BYTES_MAX,
-    Condition, EXPIRE_KEYS_MAX, Expiry, IMPORT_KEYS_MAX, IdempotencyKey, KEY_BYTES_MAX,
-    LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX,
-    NAME_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate, SESSION_KEYS_MAX,
-    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX, TTL_MS_MAX,
-    TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX,
-    is_valid_session_id,
+    AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
+    Expiry, IMPORT_KEYS_MAX, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX,
+    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate,
+    SESSION_KEYS_MAX, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX,
+    TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, is_valid_session_id,
 };
 pub use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
 pub use hearthdb_state::command::query::{
@@ -126,7 +125,7 @@ pub use hearthdb_state::types::write_outcome::CommittedWrite;
 pub use hearthdb_state::value_log::directory::open_value_files_max;
 pub use hearthdb_state::watch::read_watch::ReadWatch;
 pub use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
-pub use hearthdb_storage::backup::{Backup, BackupError, BackupHeader, BackupReader};
+pub use hearthdb_storage::backup::{Backup, BackupError, BackupReader};
 pub use hearthdb_storage::disk::access::{check_writable, restrict_to_owner};
 pub use hearthdb_storage::disk::data_dir::{
     DataDirError, Identity, confirm_cluster, request_bootstrap, stored_name, wait_for_data_dir,

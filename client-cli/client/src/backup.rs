@@ -8,7 +8,10 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+pub use hearthdb_model::backup::BackupHeader as Header;
+use hearthdb_model::backup::{
+    CHECKSUM_LINE_BYTES, CHECKSUM_PREFIX, FORMAT_LATEST, MAGIC, checksum_line,
+};
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -20,72 +23,13 @@ use crate::liveness::ProbedBody;
 use crate::path::Query;
 use crate::retry::RequestKind;
 
-const MAGIC: &str = "hearth-backup ";
-/// The newest supported backup format.
-const FORMAT_VERSION_MAX: u32 = 5;
 /// Upper bound on the combined size of the first two lines.
 pub const HEADER_BYTES_MAX: usize = 8192;
-/// The start of the checksum line, including the preceding newline. It is followed by 32 hex digits
-/// and a newline.
-const CHECKSUM_PREFIX: &str = "\nxxh3 ";
-const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 33;
 /// A download fails if no data arrives for this long. The node throttles backups with frequent but
 /// short pauses.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A download cannot resume on another node, so it waits longer for a silent one than a watch does.
 const MISSED_PROBES_MAX: u32 = 4;
-
-/// The metadata at the start of a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Header {
-    /// The version of Hearth that wrote the backup.
-    pub hearth: String,
-    /// The cluster ID, in hexadecimal.
-    pub cluster_id: String,
-    /// The node that wrote the backup.
-    pub node: String,
-    /// The store revision that the backup contains.
-    pub revision: u64,
-    /// The Raft term of the last log entry included.
-    pub term: u64,
-    /// The cluster clock when the backup started, in milliseconds since the Unix epoch.
-    pub clock_ms: u64,
-    /// The wall time at that moment, in the same unit. Releases before 0.6.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub time_ms: Option<u64>,
-    /// Number of keys.
-    pub keys: u64,
-    /// Number of age lists.
-    pub names: u64,
-    /// Number of cached responses in the idempotency table.
-    pub answers: u64,
-    /// Total size of keys, values, content types and age lists, in bytes.
-    pub data_bytes: u64,
-    /// The state hash that every node had at this revision, in hexadecimal.
-    pub state_hash: String,
-    /// Number of keys that were left out because no member could read their values.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub omitted_keys: u64,
-    /// The first of those keys. The log of the node that wrote the backup has all of them.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub omitted: Vec<String>,
-}
-
-impl Header {
-    /// Returns the time of the backup, in milliseconds since the Unix epoch.
-    pub fn taken_ms(&self) -> u64 {
-        self.time_ms.unwrap_or(self.clock_ms)
-    }
-
-    /// Returns what to add to a deadline in the backup to get its wall time, in milliseconds.
-    pub fn clock_offset_ms(&self) -> i64 {
-        self.taken_ms().checked_signed_diff(self.clock_ms).unwrap_or(0)
-    }
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
-}
 
 /// The reason why a file is not a usable backup.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -105,7 +49,7 @@ pub enum InvalidBackup {
     Damaged,
     /// The backup is intact, but was written in a newer format.
     #[error(
-        "has backup format {found}, but this version supports up to {FORMAT_VERSION_MAX}: use a \
+        "has backup format {found}, but this version supports up to {FORMAT_LATEST}: use a \
          newer version of Hearth"
     )]
     UnsupportedFormat {
@@ -166,14 +110,11 @@ impl BackupVerifier {
                 InvalidBackup::NotABackup
             });
         }
-        if self.tail != format!("{CHECKSUM_PREFIX}{:032x}\n", self.hasher.digest128()).into_bytes()
-        {
+        if self.tail != checksum_line(self.hasher.digest128()).into_bytes() {
             return Err(InvalidBackup::Damaged);
         }
         match self.header_lines().and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok()) {
-            Some(found) if found > FORMAT_VERSION_MAX => {
-                Err(InvalidBackup::UnsupportedFormat { found })
-            }
+            Some(found) if found > FORMAT_LATEST => Err(InvalidBackup::UnsupportedFormat { found }),
             _ => self.header().ok_or(InvalidBackup::NotABackup),
         }
     }

@@ -47,7 +47,8 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
-    /// Returns the first position in `index` that begins with `term`. See `hearthdb_index` for both.
+    /// Returns the first position in `index` that begins with `term`.
+    /// See `hearthdb_model::index` for both.
     #[doc(hidden)]
     pub async fn find_in_index(&self, index: &str, term: String) -> Result<Option<String>, Error> {
         let list = ListOptions { prefix: term, page_keys_max: Some(1), ..ListOptions::default() };

@@ -88,7 +88,7 @@ pub mod verification;
 pub mod watch;
 mod wire;
 
-pub use hearthdb_api::limits;
+pub use hearthdb_model::limits;
 
 #[doc(inline)]
 pub use crate::{client::Client, error::Error, options::Options};

@@ -19,7 +19,6 @@ pub mod headers;
 pub mod history;
 pub mod indexes;
 pub mod kv;
-pub mod limits;
 pub mod locks;
 pub mod membership;
 mod open_enum;

@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use hearthdb_etcd_api::{Code, proto};
-use hearthdb_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, Key, KeyRange, KeyValue, Record};
+use hearthdb_model::limits::KEY_BYTES_MAX;
+use hearthdb_raft::{INTERNAL_KEY_PREFIX, Key, KeyRange, KeyValue, Record};
 
 use crate::error::{Error, EtcdError};
 

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use hearthdb_api::limits::TTL_MS_MAX;
+use hearthdb_model::limits::TTL_MS_MAX;
 use hearthdb_store::{Code, Error, Key, Put, Store, Table};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};

@@ -25,13 +25,3 @@ pub mod request;
 pub mod runtime;
 pub mod security;
 pub mod transactions;
-
-// The store does not depend on the API crate, so each declares these limits.
-const _: () = {
-    use hearthdb_api::limits;
-    assert!(limits::KEY_BYTES_MAX == hearthdb_raft::KEY_BYTES_MAX);
-    assert!(limits::VALUE_BYTES_MAX == hearthdb_raft::VALUE_BYTES_MAX);
-    assert!(limits::CONTENT_TYPE_BYTES_MAX == hearthdb_raft::CONTENT_TYPE_BYTES_MAX);
-    assert!(limits::NAME_BYTES_MAX == hearthdb_raft::NAME_BYTES_MAX);
-    assert!(limits::TTL_MS_MAX == hearthdb_raft::TTL_MS_MAX);
-};

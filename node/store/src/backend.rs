@@ -1,5 +1,5 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
-//! limits of [`hearthdb_api::limits`].
+//! limits of [`hearthdb_model::limits`].
 //!
 //! This module also re-exports what a node needs of `index`, although that module uses the backend.
 

@@ -1,6 +1,6 @@
 //! Ranges of keys.
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 
 use crate::{Code, Error, Result};
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearthdb_api::limits::TTL_MS_MAX;
+use hearthdb_model::limits::TTL_MS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

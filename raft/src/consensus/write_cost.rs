@@ -1,7 +1,8 @@
 //! The leader's estimate of what applying a command costs, which its size does not show.
 
+use hearthdb_model::limits::VALUE_BYTES_MAX;
 use hearthdb_state::command::key::KeyRange;
-use hearthdb_state::command::op::{Op, TxnOp, VALUE_BYTES_MAX};
+use hearthdb_state::command::op::{Op, TxnOp};
 
 use crate::consensus::state_machine::StateHandle;
 

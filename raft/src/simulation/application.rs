@@ -2,10 +2,11 @@
 
 use std::num::NonZeroU64;
 
+use hearthdb_model::limits::TTL_MS_MAX;
 use hearthdb_state::command::context::{Fence, WriteContext};
 use hearthdb_state::command::key::Key;
 use hearthdb_state::command::once_key::once_key;
-use hearthdb_state::command::op::{Condition, Op, Precondition, Predicate, TTL_MS_MAX, TxnOp};
+use hearthdb_state::command::op::{Condition, Op, Precondition, Predicate, TxnOp};
 use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
 use hearthdb_state::command::reply::Reply;
 use tokio::time::sleep;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use hearthdb_api::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
+use hearthdb_model::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
 use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 
 use super::to_range;

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 use tokio::sync::RwLock;
 

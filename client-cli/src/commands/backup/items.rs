@@ -7,12 +7,13 @@ use std::path::Path;
 
 use bincode::Options;
 use hearth_client::backup::Header;
+use hearthdb_model::backup::ITEMS_MAGIC;
+use hearthdb_model::keys::INDEX_PREFIX;
+use hearthdb_model::limits::RESERVED_PREFIX;
 
 use super::inspect::read_verified;
 use crate::support::failure::Failure;
 
-/// The bytes between the header and the first frame.
-const MAGIC: &[u8] = b"HEARTHK\x02";
 /// A frame begins with the length and the checksum of its item.
 const FRAME_HEADER_BYTES: usize = 8;
 /// The server's limit on an item.
@@ -22,9 +23,6 @@ const ENCODING: u8 = 2;
 const KEY: u8 = 1;
 const AGES: u8 = 2;
 const END: u8 = 8;
-/// Tokens, sessions, locks and similar records have keys with this prefix.
-const INTERNAL_KEY_PREFIX: &[u8] = b"\0hearth/";
-const INDEX_KEY_PREFIX: &[u8] = b"\0hearth/indexes/";
 /// An expiry from this value on is not a time, but identifies a session.
 pub(super) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
 
@@ -113,7 +111,7 @@ impl ItemDecoder {
             Stage::Complete | Stage::Invalid => return None,
             Stage::Header => {
                 let mut lines = rest.splitn(3, |byte| *byte == b'\n');
-                let (header, frames) = (lines.nth(1)?, lines.next()?.strip_prefix(MAGIC)?);
+                let (header, frames) = (lines.nth(1)?, lines.next()?.strip_prefix(ITEMS_MAGIC)?);
                 self.consumed += rest.len() - frames.len();
                 self.stage = Stage::Frames;
                 let header = serde_json::from_slice::<Header>(header);
@@ -145,8 +143,10 @@ fn decode(body: &[u8]) -> bincode::Result<Item<'_>> {
         [ENCODING, KEY, fields @ ..] => {
             let (key, [revision, ..], expiry, content_type, value): (&[u8], [u64; 3], _, _, _) =
                 options.deserialize(fields)?;
-            if key.starts_with(INTERNAL_KEY_PREFIX) {
-                return Ok(key.strip_prefix(INDEX_KEY_PREFIX).map_or(Item::Other, Item::Index));
+            if key.starts_with(RESERVED_PREFIX) {
+                return Ok(key
+                    .strip_prefix(INDEX_PREFIX.as_bytes())
+                    .map_or(Item::Other, Item::Index));
             }
             Item::Key { key, revision, expiry, content_type, value }
         }

@@ -3,7 +3,7 @@
 use hearth_client::client::Client;
 use hearth_client::indexes::IndexState;
 use hearth_client::tables::{RowQuery, TableIndex, TableSummary};
-use hearthdb_index::{Cast, Field};
+use hearthdb_model::index::{Cast, Field};
 
 use super::list::RangeArgs;
 use super::{describe_indexes, require_table};

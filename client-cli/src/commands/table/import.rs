@@ -11,7 +11,7 @@ use hearth_client::error::{Code, Error};
 use hearth_client::kv::Consistency;
 use hearth_client::tables::{KeyColumn, KeyType, TableList, TableSummary};
 use hearthdb_api::tables::{CATALOG_PREFIX, KEY_PARTS_MAX, TableInfo};
-use hearthdb_index::Field;
+use hearthdb_model::index::Field;
 use hearthdb_store::schema::encode_plain_name;
 use serde_json::json;
 use serde_json::value::RawValue;

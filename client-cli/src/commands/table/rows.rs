@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
-use hearthdb_index::Cast;
+use hearthdb_model::index::Cast;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;

@@ -9,7 +9,7 @@ use hearth_client::kv::Consistency;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page};
 use hearth_client::tables::{TableList, TableSummary};
 use hearthdb_api::tables::CATALOG_PREFIX;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use tokio::task::spawn_blocking;
 
 use super::flat::{FlatTable, Flattener};

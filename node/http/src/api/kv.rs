@@ -10,10 +10,8 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
 use hearthdb_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearthdb_api::kv::PutResponse;
-use hearthdb_raft::{
-    CONTENT_TYPE_BYTES_MAX, Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply,
-    TTL_MS_MAX, VALUE_BYTES_MAX,
-};
+use hearthdb_model::limits::{CONTENT_TYPE_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
+use hearthdb_raft::{Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::{Caller, Consistency};

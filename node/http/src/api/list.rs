@@ -11,9 +11,10 @@ use bytes::Bytes;
 use hearthdb_api::encoding::Base64;
 use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
+use hearthdb_model::limits::KEY_BYTES_MAX;
 use hearthdb_raft::{
-    CommonPrefix, KEY_BYTES_MAX, Key, KeyRange, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage,
-    RangeRequest, Reply, Rollup, View,
+    CommonPrefix, Key, KeyRange, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest, Reply,
+    Rollup, View,
 };
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::budget::Permit;

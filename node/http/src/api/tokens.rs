@@ -10,7 +10,8 @@ use axum::{Extension, Json};
 use hearthdb_api::tokens::{
     CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact,
 };
-use hearthdb_raft::{Grant, KEY_BYTES_MAX, Op, Rejection, Reply, State, StoredToken};
+use hearthdb_model::limits::KEY_BYTES_MAX;
+use hearthdb_raft::{Grant, Op, Rejection, Reply, State, StoredToken};
 use hearthdb_server::addresses;
 use hearthdb_server::connections::parameters::{parse_duration, percent_decode, reject_query};
 use hearthdb_server::request::caller::Caller;

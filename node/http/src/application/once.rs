@@ -10,7 +10,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearthdb_api::headers::IDEMPOTENCY_KEY;
-use hearthdb_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
+use hearthdb_model::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use hearthdb_store::backend::OnceRequest;
 use hearthdb_store::{Code, Error, Store, Transaction};
 use ring::digest::{Context, SHA256};

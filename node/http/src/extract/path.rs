@@ -7,8 +7,9 @@
 use std::borrow::Cow;
 
 use axum::http::Uri;
-use hearthdb_index::IndexDefinition;
-use hearthdb_raft::{INTERNAL_KEY_PREFIX, KEY_BYTES_MAX, NAME_BYTES_MAX};
+use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
+use hearthdb_raft::INTERNAL_KEY_PREFIX;
 use hearthdb_server::connections::parameters::percent_decode;
 use hearthdb_server::request::problem::{Code, Problem};
 

@@ -1,7 +1,8 @@
 //! Parses the keys that a list or a watch selects: a prefix, a single key or a range.
 
 use axum::http::Uri;
-use hearthdb_raft::{KEY_BYTES_MAX, Key, KeyRange};
+use hearthdb_model::limits::KEY_BYTES_MAX;
+use hearthdb_raft::{Key, KeyRange};
 use hearthdb_server::connections::parameters::{first_value, invalid_parameter};
 use hearthdb_server::request::problem::Problem;
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_raft::{IndexState, RaftStore, State};
 use hearthdb_store::backend::Declaration;
 use parking_lot::{Mutex, RwLock};

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_raft::{Action, Key, KeyRange, RangePage, RangeRequest, View};
 use hearthdb_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
 

@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
-use hearthdb_raft::{
-    Condition, Key, OnceInFlight, State, TTL_MS_MAX, Txn, TxnOp, UserHash, user_of,
-};
+use hearthdb_model::limits::TTL_MS_MAX;
+use hearthdb_raft::{Condition, Key, OnceInFlight, State, Txn, TxnOp, UserHash, user_of};
 use parking_lot::Mutex;
 
 use crate::request::caller::Caller;

@@ -2,7 +2,7 @@
 
 use std::any::type_name;
 
-use hearthdb_index::{Cast, Field, IndexDefinition};
+use hearthdb_model::index::{Cast, Field, IndexDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -1,4 +1,4 @@
-//! Typed indexes. A query is a range of the positions that `hearthdb_index` defines.
+//! Typed indexes. A query is a range of the positions that `hearthdb_model::index` defines.
 
 pub(crate) mod declaration;
 pub(crate) mod probe;
@@ -10,7 +10,7 @@ pub(crate) mod violations;
 use std::fmt;
 use std::marker::PhantomData;
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use serde::Serialize;
 
 use crate::backend::KeyRange;

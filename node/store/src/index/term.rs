@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::ops::{Bound, RangeBounds};
 
-use hearthdb_index::{Cast, Field, append_text_prefix};
+use hearthdb_model::index::{Cast, Field, append_text_prefix};
 use serde::Serialize;
 use serde_json::value::RawValue;
 

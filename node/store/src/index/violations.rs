@@ -6,7 +6,7 @@ use std::pin::pin;
 
 use futures_util::TryStreamExt;
 use hearthdb_api::tables::RowFailure;
-use hearthdb_index::{IndexDefinition, has_null};
+use hearthdb_model::index::{IndexDefinition, has_null};
 
 use crate::backend::{Declaration, KeyRange};
 use crate::read::first_page;

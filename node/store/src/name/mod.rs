@@ -15,8 +15,8 @@ use std::cell::Cell;
 use std::fmt::{Display, Write};
 use std::ops::{Bound, RangeBounds};
 
-use hearthdb_api::limits::KEY_BYTES_MAX;
 use hearthdb_api::tables::KeyType;
+use hearthdb_model::limits::KEY_BYTES_MAX;
 pub use part::NamePart;
 use percent_encoding::{percent_decode_str, percent_encode_byte};
 

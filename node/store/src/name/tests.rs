@@ -1,7 +1,7 @@
 use std::fmt::Debug;
 use std::net::Ipv4Addr;
 
-use hearthdb_api::limits::KEY_BYTES_MAX;
+use hearthdb_model::limits::KEY_BYTES_MAX;
 use proptest::prelude::*;
 
 use super::*;

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 
 use crate::backend::{Expiry, KeyRange, PageRequest, Projection};
 use crate::read::first_page;

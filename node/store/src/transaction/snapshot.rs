@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hearthdb_api::cluster::ClusterClock;
-use hearthdb_api::limits::{
+use hearthdb_model::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
 };
 use parking_lot::Mutex;

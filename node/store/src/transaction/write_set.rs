@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_api::limits::{
+use hearthdb_model::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_WRITES_MAX,
 };
 

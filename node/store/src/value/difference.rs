@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use hearthdb_index::Cast;
+use hearthdb_model::index::Cast;
 use serde_json::value::RawValue;
 
 use super::canonical::STRUCT_MARK;

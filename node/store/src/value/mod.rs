@@ -10,7 +10,7 @@ use std::any::type_name;
 use std::borrow::Borrow;
 
 use bytes::Bytes;
-use hearthdb_api::limits::VALUE_BYTES_MAX;
+use hearthdb_model::limits::VALUE_BYTES_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde::ser::Error as _;

@@ -7,7 +7,11 @@
 use std::fmt::Display;
 use std::num::NonZeroU64;
 
-use hearthdb_index::{IndexDefinition, TERM_BYTES_MAX};
+use hearthdb_model::index::{IndexDefinition, TERM_BYTES_MAX};
+use hearthdb_model::limits::{
+    CONTENT_TYPE_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, TTL_MS_MAX,
+    VALUE_BYTES_MAX,
+};
 
 use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
@@ -16,12 +20,10 @@ use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::command::level::{LEVEL_10, LEVEL_11, LEVEL_OLDEST, index_level};
 use crate::command::op::{
-    AGE_YEARS_MAX, Attachment, CONTENT_TYPE_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
-    IDEMPOTENCY_KEY_BYTES_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX, Idempotency, IdempotencyKey,
-    KEY_BYTES_MAX, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
-    LOCK_VALUE_BYTES_MAX, NAME_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX,
-    SESSION_TTL_MS, SESSION_TTL_MS_MAX, TTL_MS_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, VALUE_BYTES_MAX,
-    is_valid_session_id,
+    AGE_YEARS_MAX, Attachment, Condition, EXPIRE_KEYS_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX,
+    Idempotency, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
+    LOCK_VALUE_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS,
+    SESSION_TTL_MS_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, is_valid_session_id,
 };
 use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};

@@ -7,12 +7,9 @@ use std::hash::{Hash, Hasher};
 use std::ops::{Bound, Deref};
 use std::sync::Arc;
 
+pub use hearthdb_model::keys::INTERNAL_KEY_PREFIX;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Prefix of internal keys, such as those that store tokens. They are written and stored like any
-/// other key, but are hidden from watchers. Any API that accepts keys from clients must reject
-/// them.
-pub const INTERNAL_KEY_PREFIX: &str = "\u{0}hearth/";
 /// Maximum length of a key that needs no allocation.
 pub(crate) const INLINE_BYTES_MAX: usize = 22;
 

@@ -6,30 +6,20 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use bytes::Bytes;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 
 use crate::command::index::IndexStep;
 use crate::command::key::{Key, KeyRange};
 use crate::command::query::{Comparison, KeyValue, Operand, RangeQuery};
 
-/// Maximum length of a key or key prefix.
-pub const KEY_BYTES_MAX: usize = 16 * 1024;
-/// Maximum size of a value by default: 1.5 MiB, etcd's default limit for a request.
-pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
 /// Maximum size of a value in the log. It is the largest request that etcd recommends.
 pub const LARGE_VALUE_BYTES_MAX: usize = 10 << 20;
 /// Maximum size of a transaction's reply. It must fit in a peer frame.
 pub const LARGE_TXN_READ_BYTES_MAX: u64 = 24 << 20;
-/// Maximum length of a media type.
-pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-/// Maximum length of the name of an age list, lock or token.
-pub const NAME_BYTES_MAX: usize = 256;
 /// Maximum age, in years.
 pub const AGE_YEARS_MAX: u8 = 150;
-/// Maximum TTL, in milliseconds (100 years). Also limits how long a response is cached under an
-/// idempotency key.
-pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// Maximum number of a batch's operations that the HTTP API combines into one transaction.
 /// The leader enforces only [`TXN_TOTAL_OPS_MAX`].
 pub const TXN_OPS_MAX: usize = 128;
@@ -76,8 +66,6 @@ pub const LOCK_PERMITS_MAX: u32 = 1000;
 pub const LOCK_WAITERS_MAX: usize = 1000;
 /// Maximum size of the value that a lock holder publishes.
 pub const LOCK_VALUE_BYTES_MAX: usize = 4096;
-/// Maximum length of an idempotency key.
-pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 
 /// Returns whether a session can have this ID. Invalid are 0 and, read as `i64`, the 2^46 lowest
 /// values, whose encoding in a record is that of expiry times.
@@ -90,9 +78,9 @@ pub fn is_valid_session_id(id: u64) -> bool {
 pub enum Op {
     /// Sets `key` to `value`.
     Put {
-        /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
+        /// The key: 1..=`KEY_BYTES_MAX` bytes.
         key: Key,
-        /// The value: up to [`VALUE_BYTES_MAX`] arbitrary bytes.
+        /// The value: up to `VALUE_BYTES_MAX` arbitrary bytes.
         value: Bytes,
         /// The media type that the client specified, or empty.
         content_type: String,
@@ -110,7 +98,7 @@ pub enum Op {
     },
     /// Appends `age` to the age list `name`.
     AgeAppend {
-        /// The list name: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8.
+        /// The list name: 1..=`NAME_BYTES_MAX` bytes of UTF-8.
         name: String,
         /// The age: 0..=[`AGE_YEARS_MAX`] years.
         age: u8,
@@ -125,7 +113,7 @@ pub enum Op {
     /// Removes every key that starts with `prefix`. Removes nothing if more than
     /// [`PREFIX_KEYS_MAX`] keys match.
     DeletePrefix {
-        /// The prefix: 1..=[`KEY_BYTES_MAX`] bytes.
+        /// The prefix: 1..=`KEY_BYTES_MAX` bytes.
         prefix: Key,
     },
     /// Applies a transaction atomically.
@@ -160,7 +148,7 @@ pub enum Op {
     /// Acquires a lock or joins its queue. If the session already has an entry, the entry is kept
     /// and its value is updated.
     AcquireLock {
-        /// The lock name: 1..=[`NAME_BYTES_MAX`] bytes of UTF-8 without NUL.
+        /// The lock name: 1..=`NAME_BYTES_MAX` bytes of UTF-8 without NUL.
         lock: String,
         /// The session ID.
         session: u64,
@@ -192,7 +180,7 @@ pub enum Op {
     },
     /// Adds to an integer like [`TxnOp::Add`], with preconditions.
     Add {
-        /// The key: 1..=[`KEY_BYTES_MAX`] bytes.
+        /// The key: 1..=`KEY_BYTES_MAX` bytes.
         key: Key,
         /// The amount to add.
         by: i64,
@@ -201,9 +189,9 @@ pub enum Op {
     },
     /// Creates an API token.
     CreateToken {
-        /// A random identifier of 1..=[`NAME_BYTES_MAX`] bytes.
+        /// A random identifier of 1..=`NAME_BYTES_MAX` bytes.
         id: String,
-        /// The token name: 1..=[`NAME_BYTES_MAX`] bytes, unique among unexpired tokens.
+        /// The token name: 1..=`NAME_BYTES_MAX` bytes, unique among unexpired tokens.
         name: String,
         /// The validity period. Without it, the token is valid until it is revoked.
         ttl_ms: Option<NonZeroU64>,
@@ -228,7 +216,7 @@ pub enum Op {
         user: String,
         /// The [`User::password_id`](crate::command::accounts::User::password_id) that was verified.
         password_id: u64,
-        /// Up to [`NAME_BYTES_MAX`] bytes, which the store does not interpret.
+        /// Up to `NAME_BYTES_MAX` bytes, which the store does not interpret.
         data: Bytes,
     },
     /// Records the name of the cluster's application. Does not advance the store's revision. Only
@@ -291,7 +279,7 @@ pub enum Op {
     },
     /// Suspends the automatic compaction by age, or resumes it. Does not advance the store's revision.
     HoldHistory {
-        /// The time from now on for which the hold lasts, up to [`TTL_MS_MAX`]. 0 ends it.
+        /// The time from now on for which the hold lasts, up to `TTL_MS_MAX`. 0 ends it.
         ttl_ms: u64,
     },
     /// Records the wall time; see [`WallClock`](crate::state::wall_clock::WallClock). Does not advance
@@ -309,7 +297,7 @@ pub enum Op {
 pub enum Expiry {
     /// The key does not expire.
     Never,
-    /// After this TTL, in milliseconds: up to [`TTL_MS_MAX`].
+    /// After this TTL, in milliseconds: up to `TTL_MS_MAX`.
     Ttl(NonZeroU64),
     /// When the session with this ID ends.
     Session(u64),
@@ -540,7 +528,7 @@ impl Txn {
 /// A condition of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Condition {
-    /// The key: 1..=[`KEY_BYTES_MAX`] bytes. For a predicate on a range, its start.
+    /// The key: 1..=`KEY_BYTES_MAX` bytes. For a predicate on a range, its start.
     pub key: Key,
     /// The predicate that the key must satisfy.
     pub predicate: Predicate,
@@ -655,12 +643,12 @@ pub enum TxnOp {
     },
     /// Removes the keys in a range.
     DeleteRange {
-        /// The keys to remove. Each bound has up to [`KEY_BYTES_MAX`] + 1 bytes.
+        /// The keys to remove. Each bound has up to `KEY_BYTES_MAX` + 1 bytes.
         range: KeyRange,
         /// Whether to return the removed entries.
         return_previous: bool,
     },
-    /// Reads the keys in a range, whose bounds have up to [`KEY_BYTES_MAX`] + 1 bytes.
+    /// Reads the keys in a range, whose bounds have up to `KEY_BYTES_MAX` + 1 bytes.
     Range(RangeQuery),
     /// Applies a transaction, whose conditions see the state before the outermost transaction. See
     /// [`TXN_DEPTH_MAX`](crate::command::nesting::TXN_DEPTH_MAX).

@@ -285,7 +285,7 @@ impl StreamKind {
     fn magic(self) -> &'static [u8; 8] {
         match self {
             Self::Journal => b"HEARTHJ\x04",
-            Self::Backup => b"HEARTHK\x02",
+            Self::Backup => hearthdb_model::backup::ITEMS_MAGIC,
         }
     }
 }

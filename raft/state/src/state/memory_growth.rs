@@ -1,6 +1,6 @@
 //! The memory that an operation would add to the state, by the sizes in [`crate::state::memory`].
 
-use hearthdb_index::TERM_BYTES_MAX;
+use hearthdb_model::index::TERM_BYTES_MAX;
 
 use crate::command::once_key::is_once_key;
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};

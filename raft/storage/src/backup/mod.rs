@@ -5,18 +5,7 @@
 //! requests. Large values are read from their files, bypassing the cache. It needs extra memory and
 //! disk space only for data that is overwritten in the meantime, and it blocks no request.
 //!
-//! **Layout.** Two lines of text, so that `head -2` identifies the file, followed by the items of
-//! the state (see `contents`) and a checksum line.
-//!
-//! ```text
-//! hearth-backup 2                             format version
-//! {"hearth":"0.1.0","cluster_id":"…",…}       see [`BackupHeader`]
-//! …                                           items
-//! xxh3 2d06800538d394c20000000000000000       128-bit XXH3 of the data before the preceding LF
-//! ```
-//!
-//! The first and last lines have the same form in every format version, so any release can check
-//! that a file is intact. `hearth` does so without this crate (`client-cli/client/src/backup.rs`).
+//! **Layout.** The items of the state (see `contents`), in the framing of [`hearthdb_model::backup`].
 //!
 //! **Contents.** Keys with their values, revisions, versions and TTLs, indexes, age lists, and the
 //! cached responses for idempotency keys. The membership and the history are not included, because
@@ -34,6 +23,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearthdb_model::backup::{
+    BackupHeader, CHECKSUM_LINE_BYTES, FORMAT_LATEST, MAGIC, checksum_line,
+};
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::idempotency_table::IdempotencyEntry;
@@ -44,15 +36,10 @@ use hearthdb_state::threads::background;
 use hearthdb_state::threads::throttle::Activity;
 use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::value_log::builder::ValueImporter;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::files::sync_directory;
 
-/// Prefix of the first line, which is followed by the format version.
-const MAGIC: &str = "hearth-backup ";
-/// The newest format. See [`oldest_format`]. Format 1 belonged to unreleased builds.
-const FORMAT: u32 = 5;
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
 /// The part of the second line that lists omitted keys.
@@ -60,62 +47,6 @@ const OMITTED_LIST_BYTES_MAX: usize = 2048;
 /// The interval and the maximum number of the spaces that precede a delayed header.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVES_MAX: u32 = 1024;
-/// Prefix of the last line, including the preceding newline.
-const CHECKSUM_PREFIX: &str = "\nxxh3 ";
-/// Length of the last line, including both newlines.
-const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 32 + 1;
-
-/// Metadata that identifies the cluster and the state in a backup.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupHeader {
-    /// Version of Hearth that wrote the backup.
-    pub hearth: String,
-    /// Cluster ID in hexadecimal.
-    pub cluster_id: String,
-    /// Name of the node that wrote the backup.
-    pub node: String,
-    /// Revision of the state.
-    pub revision: u64,
-    /// Term of the last log entry included.
-    pub term: u64,
-    /// Cluster clock at the start of the backup, in milliseconds since the Unix epoch.
-    pub clock_ms: u64,
-    /// The wall time at that moment, in the same unit. Releases before 0.6.0 omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub time_ms: Option<u64>,
-    /// Number of keys.
-    pub keys: u64,
-    /// Number of age lists.
-    pub names: u64,
-    /// Number of cached responses for idempotency keys.
-    pub answers: u64,
-    /// Total size of keys, values, content types and age lists, in bytes.
-    pub data_bytes: u64,
-    /// State hash in hexadecimal. It is the same on every node at the same log index.
-    pub state_hash: String,
-    /// Number of keys that were left out because no member could read their values.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub omitted_keys: u64,
-    /// The first of those keys, as many as fit in the header.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub omitted: Vec<String>,
-}
-
-impl BackupHeader {
-    /// Returns the time of the backup, in milliseconds since the Unix epoch.
-    pub fn taken_ms(&self) -> u64 {
-        self.time_ms.unwrap_or(self.clock_ms)
-    }
-
-    /// Returns what to add to a deadline in the backup to get its wall time, in milliseconds.
-    pub fn clock_offset_ms(&self) -> i64 {
-        self.taken_ms().checked_signed_diff(self.clock_ms).unwrap_or(0)
-    }
-}
-
-fn is_zero(count: &u64) -> bool {
-    *count == 0
-}
 
 /// An error reading or writing a backup. Each message is a single line that names the file.
 #[derive(Debug, thiserror::Error)]
@@ -136,8 +67,8 @@ pub enum BackupError {
     },
     /// The backup was written by a newer release.
     #[error(
-        "{path} has backup format {found}, but this release supports only formats up to {FORMAT}. \
-         Use a newer Hearth"
+        "{path} has backup format {found}, but this release supports only formats up to \
+         {FORMAT_LATEST}. Use a newer Hearth"
     )]
     UnsupportedFormat {
         /// Path of the file.
@@ -321,7 +252,7 @@ impl Backup {
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
         contents::write(&state, &self.activity, &mut out)?;
         let ChecksumStream { inner: out, hasher, .. } = out;
-        out.write_all(checksum_line(&hasher).as_bytes())?;
+        out.write_all(checksum_line(hasher.digest128()).as_bytes())?;
         out.flush()
     }
 }
@@ -331,7 +262,7 @@ fn oldest_format(state: &State) -> u32 {
     // An older release would silently drop even an empty index, and miscount exactly-once records. A refusal can outlast its index.
     let mut replies = state.cached_responses.iter().map(IdempotencyEntry::reply);
     if state.indexes.iter().any(|index| index.definition.has_cast()) {
-        FORMAT
+        5
     } else if state.count_prefix(INDEX_PREFIX) > 0
         || state.once_count() > 0
         || replies.any(|reply| matches!(reply, Ok(Reply::IndexViolated(_))))
@@ -377,7 +308,7 @@ impl BackupReader {
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
         match format {
-            Some(2..=FORMAT) => {}
+            Some(2..=FORMAT_LATEST) => {}
             Some(1) => return Err(BackupError::RetiredFormat { path: source }),
             Some(found) => {
                 return Err(BackupError::UnsupportedFormat { path: source, found });
@@ -428,7 +359,8 @@ impl BackupReader {
     ) -> Result<T, BackupError> {
         let Self { source, mut input, .. } = self;
         let result = read_items(&mut input).and_then(|items| {
-            let (expected, mut found) = (checksum_line(&input.hasher), [0; CHECKSUM_LINE_BYTES]);
+            let expected = checksum_line(input.hasher.digest128());
+            let mut found = [0; CHECKSUM_LINE_BYTES];
             input.read_exact(&mut found)?;
             if found != expected.as_bytes() || !input.inner.fill_buf()?.is_empty() {
                 return Err(corruption("its checksum does not match"));
@@ -494,11 +426,6 @@ impl<R: Read> Read for ChecksumStream<R> {
         self.is_at_end = read == 0 && !buffer.is_empty();
         Ok(read)
     }
-}
-
-/// Formats the checksum line, including the preceding newline.
-fn checksum_line(hasher: &Xxh3) -> String {
-    format!("{CHECKSUM_PREFIX}{:032x}\n", hasher.digest128())
 }
 
 /// Appends `suffix` to the file name of `path`.

@@ -11,7 +11,7 @@ use hearth_client::batch::{BODY_BYTES_MAX, OPERATIONS_MAX, Operation};
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error, Problem};
 use hearth_client::kv::Condition;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use serde::Serialize;
 
 use self::staging::Staged;

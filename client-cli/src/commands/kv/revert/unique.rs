@@ -8,7 +8,7 @@ use std::hash::{BuildHasher, RandomState};
 
 use hearth_client::history::KeyVersion;
 use hearth_client::indexes::IndexInfo;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 
 use super::plan::Plan;
 use crate::support::failure::Failure;

@@ -16,7 +16,7 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_api::changes::REVERT_KEY;
-use hearthdb_api::limits::TRANSACTION_WRITES_MAX;
+use hearthdb_model::limits::TRANSACTION_WRITES_MAX;
 
 use super::plan::{Direction, Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;

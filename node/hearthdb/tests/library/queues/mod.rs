@@ -181,7 +181,7 @@ async fn bad_jobs_fail_unchanged_and_do_not_block_the_queue() {
     for key in ["waiting/0", "running/0"] {
         put(key, "{}").await;
     }
-    let largest = "x".repeat(hearthdb_api::limits::VALUE_BYTES_MAX);
+    let largest = "x".repeat(hearthdb_model::limits::VALUE_BYTES_MAX);
     let cases = [
         (r#"{"payload":0}"#, "a panic that this test expects"),
         (r#"{"payload":1}"#, "timeout of 10ms"),

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use hearth::{Code, Key, Result, Store, Table, Transaction};
-use hearthdb_api::limits::{TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_READ_BYTES_MAX};
+use hearthdb_model::limits::{TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_READ_BYTES_MAX};
 
 use super::{ROWS, fill};
 use crate::backends::{assert_fails, on_both, write};

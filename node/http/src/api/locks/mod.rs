@@ -249,7 +249,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
 pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let query = Parameters::parse(&uri, &["prefix", "after", "limit"])?;
     let prefix = query.get("prefix").unwrap_or_default();
-    if prefix.len() > hearthdb_raft::NAME_BYTES_MAX {
+    if prefix.len() > hearthdb_model::limits::NAME_BYTES_MAX {
         return Err(invalid_parameter(format!("prefix: {} bytes; the limit is 256", prefix.len())));
     }
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;

@@ -3,7 +3,7 @@
 //! A query parameter has no type, and an index tells 15 from "15". The index itself settles that: it
 //! is sorted by type, so one seek shows whether a field holds integers.
 
-use hearthdb_index::{Field, IndexDefinition, PartType};
+use hearthdb_model::index::{Field, IndexDefinition, PartType};
 use hearthdb_raft::{Key, KeyRange, RangeRequest, State};
 use hearthdb_server::connections::parameters::invalid_parameter;
 use hearthdb_server::request::problem::{Code, Problem};

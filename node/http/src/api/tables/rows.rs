@@ -9,7 +9,7 @@ use hearthdb_api::encoding::Base64;
 use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::tables::{CATALOG_PREFIX, RowItem, RowPage, TableSummary};
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_raft::{Key, KeyRange, RangePage, RangeRequest, View};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::{Caller, Consistency};

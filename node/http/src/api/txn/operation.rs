@@ -3,7 +3,8 @@
 use bytes::Bytes;
 #[cfg(test)]
 use hearthdb_api::schema::TimeToLive;
-use hearthdb_raft::{AddOptions, Attachment, TxnOp, VALUE_BYTES_MAX};
+use hearthdb_model::limits::VALUE_BYTES_MAX;
+use hearthdb_raft::{AddOptions, Attachment, TxnOp};
 use hearthdb_server::connections::parameters;
 use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;

@@ -1,7 +1,7 @@
 //! The ranges of a transaction.
 
-use hearthdb_api::limits::TRANSACTION_DELETED_KEYS_MAX;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
 use hearthdb_raft::{Condition, KeyRange, Predicate, Txn, TxnOp};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};

@@ -1,6 +1,6 @@
 //! The body of a transaction, and its conditions.
 
-use hearthdb_api::limits::{TRANSACTION_READS_MAX, TRANSACTION_WRITES_MAX};
+use hearthdb_model::limits::{TRANSACTION_READS_MAX, TRANSACTION_WRITES_MAX};
 use hearthdb_raft::{Condition, Precondition, Predicate, Txn};
 use hearthdb_server::request::problem::{Code, Problem};
 use serde::Deserialize;

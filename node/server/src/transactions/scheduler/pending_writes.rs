@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_raft::{Key, KeyRange, Op, State, TxnOp};
 
 /// The write of a waiter.

@@ -16,7 +16,8 @@ pub(super) mod writes;
 
 use std::sync::Arc;
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
+pub use hearthdb_model::keys::INDEX_PREFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
@@ -29,9 +30,6 @@ use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
-
-/// The prefix of the internal keys that hold the ID and the phase of each index, by name.
-pub const INDEX_PREFIX: &str = "\u{0}hearth/indexes/";
 
 /// The phase of an index. The layout is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,6 @@
 //! Reads the status and the rows of indexes.
 
-use hearthdb_index::IndexDefinition;
+use hearthdb_model::index::IndexDefinition;
 
 use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;

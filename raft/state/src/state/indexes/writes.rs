@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearthdb_index::{TermError, has_null};
+use hearthdb_model::index::{TermError, has_null};
 
 use crate::command::index::IndexViolation;
 use crate::command::key::{Key, KeyRange};

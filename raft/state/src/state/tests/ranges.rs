@@ -2,12 +2,13 @@
 
 use std::cmp::Reverse;
 
+use hearthdb_model::limits::VALUE_BYTES_MAX;
 use proptest::prelude::*;
 
 use super::*;
 use crate::command::key::KeyRange;
 use crate::command::nesting::TXN_DEPTH_MAX;
-use crate::command::op::{Attachment, PREFIX_KEYS_MAX, VALUE_BYTES_MAX};
+use crate::command::op::{Attachment, PREFIX_KEYS_MAX};
 use crate::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, SortKey,
 };

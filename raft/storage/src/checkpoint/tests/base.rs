@@ -8,7 +8,7 @@ use std::io::BufRead;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hearthdb_state::command::op::KEY_BYTES_MAX;
+use hearthdb_model::limits::KEY_BYTES_MAX;
 use hearthdb_state::command::reply::{Reply, TxnReply, TxnResult};
 use hearthdb_state::snapshot::items::{ItemSink, ItemV2};
 use hearthdb_state::state::idempotency_table::CachedResponse;

@@ -1,20 +1,21 @@
-//! The server's limits, for clients that check their input before they write. The state machine
-//! enforces most of them, and the server does not compile if its values differ.
+//! The limits of the store. The server enforces them, and clients can check their input before they
+//! write.
 
-/// Maximum key length.
+/// Maximum length of a key or key prefix.
 pub const KEY_BYTES_MAX: usize = 16 * 1024;
-/// Maximum value size.
+/// Maximum size of a value by default: 1.5 MiB, etcd's default limit for a request.
 pub const VALUE_BYTES_MAX: usize = 1536 * 1024;
 /// Maximum length of a content type.
 pub const CONTENT_TYPE_BYTES_MAX: usize = 256;
-/// Maximum length of the name of an age list.
+/// Maximum length of the name of an age list, lock or token.
 pub const NAME_BYTES_MAX: usize = 256;
 /// Maximum length of the name of a session.
 pub const SESSION_NAME_BYTES_MAX: usize = 256;
-/// Maximum TTL of a key.
+/// Maximum TTL of a key, in milliseconds (100 years). Also limits how long a response is cached
+/// under an idempotency key.
 pub const TTL_MS_MAX: u64 = 100 * 366 * 24 * 60 * 60 * 1000;
 /// The prefix of the server's internal keys.
-pub const RESERVED_PREFIX: &[u8] = b"\0hearth/";
+pub const RESERVED_PREFIX: &[u8] = crate::keys::INTERNAL_KEY_PREFIX.as_bytes();
 /// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Maximum number of keys and ranges that a closure transaction reads, if it also writes.

@@ -17,7 +17,7 @@
 
 use std::ops::RangeInclusive;
 
-use crate::json::string;
+use crate::index::json::string;
 
 const UNITS_PER_SECOND: i128 = 10_000_000_000;
 /// Above the key of any year of six digits.

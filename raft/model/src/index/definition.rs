@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::field::Field;
-use crate::term::{TERM_BYTES_MAX, TermError, skip_part};
+use crate::index::field::Field;
+use crate::index::term::{TERM_BYTES_MAX, TermError, skip_part};
 
 /// Maximum number of fields of an index.
 pub const FIELDS_MAX: usize = 4;
@@ -78,7 +78,7 @@ impl IndexDefinition {
     }
 
     /// Returns whether rows must have different terms, except those that
-    /// [have a null](crate::has_null).
+    /// [have a null](crate::index::has_null).
     pub fn is_unique(&self) -> bool {
         self.is_unique
     }

@@ -10,8 +10,8 @@ mod time;
 
 use std::fmt;
 
-use crate::json::string;
-use crate::term::{TermError, append_integer, append_text};
+use crate::index::json::string;
+use crate::index::term::{TermError, append_integer, append_text};
 
 /// The conversion that follows the name of a field, as in `created::time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 //! followed by the row's key. No term is a prefix of another of its index, so positions sort by value
 //! and then by key.
 //!
-//! The state machine uses this crate to maintain indexes, and a transaction uses it to find its own
+//! The state machine uses this module to maintain indexes, and a transaction uses it to find its own
 //! writes in them. The result for any input is therefore frozen: a change needs a feature level.
 
 mod cast;

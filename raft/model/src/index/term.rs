@@ -7,15 +7,15 @@
 //! | other integer of n digits | the character `0` + n, and the digits |
 //! | string | `s`, the text, and NUL. The bytes 0 and 1 are escaped as 1 1 and 1 2 |
 //!
-//! A [cast](crate::cast) first converts its value to an integer or a string.
+//! A [cast](crate::index::cast) first converts its value to an integer or a string.
 //!
 //! This module and `cast` import each other only because a [`TermError`] names its cast.
 
 use std::ops::Range;
 use std::{fmt, iter};
 
-use crate::cast::Cast;
-use crate::json::string;
+use crate::index::cast::Cast;
+use crate::index::json::string;
 
 /// Maximum length of a term. It bounds the memory that an index needs for a row.
 pub const TERM_BYTES_MAX: usize = 512;

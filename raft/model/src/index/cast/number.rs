@@ -10,8 +10,8 @@
 //! | positive | `p`, the part for *exponent*, and the digits |
 //! | PostgreSQL's `-Infinity`, `Infinity`, `NaN` | `m`, `q`, `r`, which is its order |
 
-use crate::json::string;
-use crate::term::{append_integer, nines_complement};
+use crate::index::json::string;
+use crate::index::term::{append_integer, nines_complement};
 
 /// Returns the text for a JSON number, or for a string that holds a number.
 pub(super) fn sort_key(json: &[u8]) -> Option<String> {

@@ -2,9 +2,9 @@
 
 use std::str::Split;
 
-use crate::cast::Cast;
-use crate::json::member;
-use crate::term::{TermError, append_part};
+use crate::index::cast::Cast;
+use crate::index::json::member;
+use crate::index::term::{TermError, append_part};
 
 /// A field of an index, such as `address.city` or `created::time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct Field<'a> {
 }
 
 impl<'a> Field<'a> {
-    /// Splits off the cast. [`IndexDefinition`](crate::IndexDefinition) validates the rest.
+    /// Splits off the cast. [`IndexDefinition`](crate::index::IndexDefinition) validates the rest.
     pub fn new(text: &'a str) -> Self {
         let with_cast = text.rsplit_once("::").and_then(|(path, name)| {
             let cast = Cast::ALL.into_iter().find(|cast| cast.name() == name)?;

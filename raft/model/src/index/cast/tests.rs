@@ -9,7 +9,7 @@ use time::format_description::well_known::{Iso8601, Rfc3339};
 use time::{OffsetDateTime, UtcOffset};
 
 use super::Cast;
-use crate::term::skip_part;
+use crate::index::term::skip_part;
 
 fn part(cast: Cast, json: &str) -> Option<String> {
     let mut part = String::new();
