@@ -10,6 +10,7 @@ mod argument;
 #[doc(hidden)]
 pub mod backend;
 mod error;
+mod event;
 mod id;
 mod index;
 mod key;
@@ -23,6 +24,7 @@ mod read;
 pub mod schema;
 mod selection;
 mod sequenced_key;
+mod term;
 mod transaction;
 mod value;
 mod watch;
@@ -34,6 +36,7 @@ use std::sync::Arc;
 pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
 pub use error::{Error, Result};
+pub use event::Event;
 pub use hearthdb_api::error::{Code, Outcome};
 use http::request::Parts;
 pub use id::Id;
@@ -47,7 +50,7 @@ pub use selection::{ByName, ByValue, Selection};
 pub use transaction::enqueue::Enqueue;
 pub use transaction::live::QueryResult;
 pub use transaction::{Transaction, TransactionPut};
-pub use watch::{Event, Events, Watch};
+pub use watch::{Events, Watch};
 pub use write::{Add, Delete, Put};
 
 /// The replicated key-value store. Values are JSON. Cloning it is cheap.

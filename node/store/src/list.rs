@@ -10,9 +10,9 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{KeyRange, PageRequest, Projection};
-use crate::index::term::Term;
 use crate::name::{bounded, decode_name, key_text};
 use crate::read::{continue_list, count_of, first_page, page_limit};
+use crate::term::Term;
 use crate::{Argument, Bounds, ByName, ByValue, Entry, Name, Result, Selection, Store, ToName};
 
 impl Store {

@@ -3,7 +3,7 @@
 use std::marker::PhantomData;
 
 use crate::backend::KeyRange;
-use crate::index::term::Term;
+use crate::term::Term;
 use crate::{Result, Table};
 
 /// The argument of a list: a [`Table`], an [`Index`](crate::Index), or a part of an index. `O` is its

@@ -13,7 +13,7 @@ use serde::de::DeserializeOwned;
 use crate::backend::{Changes, KeyRange};
 use crate::name::{Name, decode_name};
 use crate::read::{continue_list, first_page};
-use crate::{Entry, Error, Result, Store, Table};
+use crate::{Error, Event, Result, Store, Table};
 
 impl Store {
     /// Watches a table. The result is a stream of [`Events`], with every change that is made on any
@@ -86,30 +86,6 @@ impl<T, K> fmt::Debug for Events<T, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Events").finish_non_exhaustive()
     }
-}
-
-/// A change in a table. The changes of one transaction have the same revision.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum Event<T, K = String> {
-    /// A key was written, or is one of the current entries.
-    Put(Entry<T, K>),
-    /// A key was deleted, or has expired.
-    #[non_exhaustive]
-    Delete {
-        /// The key without the prefix of its table.
-        name: K,
-        /// The revision of the change.
-        revision: u64,
-        /// Whether the key's TTL had ended.
-        is_expired: bool,
-    },
-    /// All current entries have been delivered. Sent once, and only by [`Watch::with_current`].
-    #[non_exhaustive]
-    Synced {
-        /// The revision of those entries.
-        revision: u64,
-    },
 }
 
 impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {

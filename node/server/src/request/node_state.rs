@@ -1,8 +1,9 @@
 //! State shared by the handlers: the store with its admission limits, supporting services and
 //! metrics.
 //!
-//! This module and `access` import each other. The node holds the application's authorization, and every
-//! authorization is checked again against the node's current store and policy.
+//! This module, `access` and `record` import each other. The node holds the application's authorization,
+//! every authorization is checked again against the node's current store and policy, and authentication
+//! notes the identity in the request's record.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};

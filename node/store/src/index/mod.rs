@@ -2,7 +2,6 @@
 
 pub(crate) mod declaration;
 pub(crate) mod probe;
-pub(crate) mod term;
 #[cfg(test)]
 mod tests;
 pub(crate) mod violations;
@@ -14,9 +13,9 @@ use hearthdb_model::index::IndexDefinition;
 use serde::Serialize;
 
 use crate::backend::KeyRange;
-use crate::index::term::Term;
 use crate::name::validate;
 use crate::selection::Rows;
+use crate::term::Term;
 use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 
 /// The rows of a `Table<T, K>`, sorted by a value of the type `V` and then by name. The value is one

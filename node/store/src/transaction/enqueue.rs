@@ -17,39 +17,9 @@ use crate::queue::delay_ms;
 use crate::queue::layout::{
     EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys, check_key, is_new_row, new_row,
 };
+use crate::transaction::job_request::{JobRequest, Start};
 use crate::transaction::write_set::Change;
 use crate::{Code, Error, Id, Queue, Result, Transaction};
-
-/// An enqueue or a cancellation whose rows are not written yet.
-#[derive(Debug, Clone)]
-pub(super) struct JobRequest {
-    keys: QueueKeys<'static>,
-    key: Option<String>,
-    /// `None` for a cancellation.
-    payload: Option<Bytes>,
-    start: Start,
-}
-
-impl JobRequest {
-    /// Returns the most writes that it can take, so that the limit does not depend on the backlog.
-    pub(super) fn writes_max(&self) -> usize {
-        if self.key.is_some() { 3 } else { 1 }
-    }
-
-    pub(super) fn payload_bytes(&self) -> usize {
-        self.payload.as_ref().map_or(0, Bytes::len)
-    }
-}
-
-/// The earliest start of a new job.
-#[derive(Debug, Clone, Copy)]
-enum Start {
-    After(Duration),
-    /// Milliseconds since the Unix epoch, on the leader's wall clock.
-    At(u64),
-    /// At once, for the slot of a schedule at this time.
-    Slot(u64),
-}
 
 const AT_ONCE: Start = Start::After(Duration::ZERO);
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod enqueue;
 mod index_scan;
+mod job_request;
 pub(crate) mod live;
 mod loss;
 mod once;

@@ -10,7 +10,7 @@ use hearthdb_model::limits::{
 };
 
 use crate::backend::{self, Expiry, KeyRange, Operation};
-use crate::transaction::enqueue::JobRequest;
+use crate::transaction::job_request::JobRequest;
 use crate::transaction::loss::DroppedFields;
 use crate::{Code, Entry, Error, Result};
 

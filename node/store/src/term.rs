@@ -16,14 +16,14 @@ use crate::{Code, Error, Result};
 /// The beginning of a term: the parts for the leading fields of an index.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Term {
-    pub(super) text: String,
+    pub(crate) text: String,
     /// The fields that have no part yet.
-    pub(super) fields_left: &'static [&'static str],
+    pub(crate) fields_left: &'static [&'static str],
 }
 
 impl Term {
     /// Appends the value of the next field.
-    pub(super) fn with_part(mut self, value: &impl Serialize) -> Result<Self> {
+    pub(crate) fn with_part(mut self, value: &impl Serialize) -> Result<Self> {
         let json = to_json(value)?;
         if self.text.is_empty() && json == "null" {
             return Err(invalid("a row whose first indexed field is None is not in the index"));
@@ -45,7 +45,7 @@ impl Term {
     }
 
     /// Returns the common prefix of the terms whose next field begins with `text`.
-    pub(super) fn text_prefix(&self, text: &str) -> Result<String> {
+    pub(crate) fn text_prefix(&self, text: &str) -> Result<String> {
         let field = Field::new(self.fields_left.first().ok_or_else(wrong_length)?);
         let mut prefix = self.text.clone();
         match field.cast {
