@@ -88,8 +88,6 @@ impl Command {
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
         op.check()?;
-        let is_enqueuer = matches!(context.submitter, Submitter::Enqueuer(_));
-        let level = if is_enqueuer { level.max(LEVEL_10) } else { level };
         Ok((level, self.with_contents(context, idempotency, op)))
     }
 }

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use crate::command::key::{Key, KeyRange};
 use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
 use crate::command::nesting;
-use crate::command::once_key::is_once_key;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, RangeQuery};
 
@@ -150,7 +149,6 @@ impl TxnV1<'_> {
             ConditionV1::IndexUnchanged { index, .. } => index_level(index),
         });
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
-            TxnOpV1::Put { key, .. } if is_once_key(key) => LEVEL_10,
             TxnOpV1::Put { .. }
             | TxnOpV1::Delete { .. }
             | TxnOpV1::Get { .. }
