@@ -3,6 +3,7 @@
 //! **To add a key**, add a field to [`Settings`] and pass it to its component in `options.rs`. The
 //! flag, environment variable, file entry, help and `--print-config` output are all derived from
 //! the field. A key that mainly tests set has `hide = true`, so only `--print-config` lists it.
+//! `docs/internals/architecture.md` has the remaining steps.
 
 use std::path::PathBuf;
 use std::time::Duration;

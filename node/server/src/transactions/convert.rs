@@ -1,4 +1,6 @@
 //! Conversions between the types of the typed store and those of the state machine.
+//!
+//! The former are subsets with text keys, so that the HTTP client can implement all of them too.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
