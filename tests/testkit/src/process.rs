@@ -220,6 +220,8 @@ pub fn command(program: &Path, arguments: &[String]) -> Command {
     if cfg!(debug_assertions) {
         // A debug build would spend a tenth of a core for several minutes filling the default pool.
         command.env("HEARTH_COMPUTE_CPU_POOL", "2");
+        // Every start would spawn 16 programs, and as many again every ten seconds.
+        command.env("HEARTH_COMPUTE_LOCAL_PROGRAM_POOL", "0");
     }
     command
 }

@@ -45,6 +45,21 @@ async fn compute_needs_no_quorum() {
     .await;
 }
 
+/// The test kit turns this pool off for the other tests.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn local_program_runs_in_advance_also_after_a_kill() {
+    let lock = tempfile::NamedTempFile::new().unwrap();
+    let flags = [&local_program_lock_flag(lock.path()), "--compute-local-program-pool=16"];
+    let mut cluster = start_cluster(Options::new(1).flags(flags)).await;
+    cluster.kill_and_restart(0).await.unwrap();
+    let client = cluster.client(0);
+    wait_until("a response from the pool", async || {
+        response_source(&client.get("local_program").await.unwrap()) == "pool"
+    })
+    .await;
+    assert!(cluster.terminate(0).await.unwrap().success());
+}
+
 /// Between fork and exec, a child holds all of the node's file descriptors, including its listening
 /// sockets and its lock. This must not prevent the node from restarting.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
