@@ -4,15 +4,14 @@
 //! The lists are not keys: the state machine stores an age in a few bytes, and appends it without a
 //! read. These handlers therefore use the request layer instead of a [`hearth::Store`].
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::fmt;
 use std::ops::Bound;
 
-use axum::Json;
 use axum::body::Body;
 use axum::http::header::{CONTENT_TYPE, ETAG};
-use axum::http::{HeaderMap, Method, StatusCode, Uri};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use hearthdb_api::age::{AppendResponse, NameItem, NamePage};
@@ -66,6 +65,8 @@ pub fn endpoints() -> Vec<Endpoint> {
 
 /// Maximum size of a chunk of a list response.
 const CHUNK_BYTES: usize = 32 * 1024;
+/// Room for the headers of the response to an append, including those of CORS.
+const APPEND_HEADER_CAPACITY: usize = 12;
 
 /// Encodes a list of ages as JSON, chunk by chunk. Every row repeats the name, so the response can
 /// be hundreds of times larger than the list.
@@ -118,7 +119,18 @@ async fn append(caller: Caller, head: RequestHead, body: Body) -> Result<Respons
     let op = Op::AgeAppend { name: name.clone(), age };
     let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;
     drop(reservation);
-    Ok((headers, Json(AppendResponse { name, age, revision: written.revision })).into_response())
+    json_response(headers, &AppendResponse { name, age, revision: written.revision })
+}
+
+/// Like axum's `Json`, whose header map would be rebuilt when the standard headers are added.
+fn json_response(headers: HeaderMap, body: &AppendResponse) -> Result<Response, Problem> {
+    let body = serde_json::to_vec(body).map_err(|error| Problem::serialization_failed(&error))?;
+    let mut response = Response::new(Body::from(body));
+    let response_headers = response.headers_mut();
+    response_headers.reserve(APPEND_HEADER_CAPACITY);
+    response_headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response_headers.extend(headers);
+    Ok(response)
 }
 
 /// Returns `[name, age]` pairs in the order they were appended, or none for an unknown name.
@@ -216,16 +228,21 @@ fn precondition_failed(name: &str, current: Option<u64>, mut headers: HeaderMap)
     Problem::new(Code::PreconditionFailed, detail).with_headers(headers)
 }
 
-/// The fields of a JSON object. Duplicate field names are rejected because they are ambiguous.
-struct UniqueFields(BTreeMap<String, Value>);
+/// The known fields of an append's body. Any duplicate field name is rejected because it is
+/// ambiguous.
+#[derive(Default)]
+struct AppendFields {
+    name: Option<Value>,
+    age: Option<Value>,
+}
 
-impl<'de> Deserialize<'de> for UniqueFields {
+impl<'de> Deserialize<'de> for AppendFields {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(BTreeMap::new()))
+        deserializer.deserialize_map(Self::default())
     }
 }
 
-impl<'de> Visitor<'de> for UniqueFields {
+impl<'de> Visitor<'de> for AppendFields {
     type Value = Self;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -233,11 +250,16 @@ impl<'de> Visitor<'de> for UniqueFields {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        while let Some((name, value)) = map.next_entry::<String, Value>()? {
-            if self.0.contains_key(&name) {
-                return Err(A::Error::custom(format_args!("duplicate field `{name}`")));
+        let mut ignored = BTreeSet::new();
+        while let Some((field, value)) = map.next_entry::<String, Value>()? {
+            let is_duplicate = match field.as_str() {
+                "name" => self.name.replace(value).is_some(),
+                "age" => self.age.replace(value).is_some(),
+                _ => !ignored.insert(field.clone()),
+            };
+            if is_duplicate {
+                return Err(A::Error::custom(format_args!("duplicate field `{field}`")));
             }
-            self.0.insert(name, value);
         }
         Ok(self)
     }
@@ -246,19 +268,19 @@ impl<'de> Visitor<'de> for UniqueFields {
 /// Parses the name and age from a request body. For backward compatibility, the age may be a string
 /// of digits.
 fn parse_append_body(body: &[u8]) -> Result<(String, u8), Problem> {
-    let UniqueFields(mut fields) = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
+    let fields: AppendFields = serde_json::from_slice(strip_bom(body)?).map_err(|error| {
         invalid_body(if error.is_data() {
             format!("body: {error}")
         } else {
             format!("body: invalid JSON: {error}")
         })
     })?;
-    let name = match fields.remove("name") {
+    let name = match fields.name {
         Some(Value::String(name)) => path::validate_name("name", name)?,
         Some(_) => return Err(Problem::new(Code::InvalidName, "name: must be a string")),
         None => return Err(Problem::new(Code::InvalidName, "name: missing")),
     };
-    let age = match fields.remove("age") {
+    let age = match fields.age {
         Some(Value::Number(number)) => JsonInteger::try_from(number).ok().map(|integer| integer.0),
         Some(Value::String(digits)) => parse_digits(&digits),
         Some(_) => None,
@@ -289,6 +311,19 @@ mod tests {
         let chunks = std::iter::from_fn(|| (!rows.is_finished()).then(|| rows.next_chunk()));
         let expected = Value::from_iter(ages.iter().map(|age| json!(["Ada", age])));
         assert_eq!(String::from_iter(chunks), expected.to_string());
+    }
+
+    #[test]
+    fn rejects_duplicate_fields_even_if_they_are_null_or_ignored() {
+        let cases = [
+            (r#"{"name":null,"name":"a","age":1}"#, "name"),
+            (r#"{"name":"a","age":1,"age":1}"#, "age"),
+            (r#"{"x":1,"name":"a","age":1,"x":2}"#, "x"),
+        ];
+        for (body, field) in cases {
+            let problem = parse_append_body(body.as_bytes()).unwrap_err();
+            assert!(problem.detail().contains(&format!("duplicate field `{field}`")), "{body}");
+        }
     }
 
     proptest! {
