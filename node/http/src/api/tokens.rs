@@ -59,7 +59,7 @@ pub async fn create(caller: Caller, head: RequestHead, body: Body) -> Result<Res
         .map_err(|error| Problem::serialization_failed(&error))?;
     let op = Op::CreateToken {
         id: token.id.clone(),
-        name: grant.name.clone(),
+        name: grant.name.to_string(),
         ttl_ms,
         data: stored.into(),
     };
@@ -182,7 +182,7 @@ fn token_info(
     let Grant { name, role, prefixes } = grant;
     TokenInfo {
         id,
-        name,
+        name: name.into(),
         role: role.parse().ok(),
         prefixes,
         expires_in_ms,
@@ -222,7 +222,8 @@ fn validate_token_request(request: NewToken) -> Result<(Grant, Option<NonZeroU64
         .map(parse_duration)
         .transpose()
         .map_err(|error| invalid_body(format!("ttl: {error}")))?;
-    let grant = Grant { name, role: request.role.to_string(), prefixes: request.prefixes };
+    let role = request.role.to_string().into();
+    let grant = Grant { name: name.into(), role, prefixes: request.prefixes };
     Ok((grant, ttl.map(validate_ttl).transpose()?))
 }
 

@@ -206,7 +206,8 @@ impl TokenEntry {
             bytes <= PREFIX_BYTES_MAX,
             "prefixes: {bytes} bytes; the limit is {PREFIX_BYTES_MAX}. Use fewer"
         );
-        let grant = Grant { name, role: self.role.to_string(), prefixes: self.prefixes };
+        let role = self.role.to_string().into();
+        let grant = Grant { name: name.into(), role, prefixes: self.prefixes };
         Ok((
             self.id,
             FileToken {
@@ -244,7 +245,7 @@ mod tests {
     use super::*;
 
     fn grant() -> Grant {
-        Grant { name: "ci".to_owned(), role: "write".into(), prefixes: vec!["app/".to_owned()] }
+        Grant { name: "ci".into(), role: "write".into(), prefixes: vec!["app/".to_owned()] }
     }
 
     #[test]

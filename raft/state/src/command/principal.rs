@@ -2,6 +2,7 @@
 //! because lock entries and tokens store them as JSON.
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use crate::command::op::Op;
 
@@ -52,12 +53,14 @@ impl Principal {
 }
 
 /// The binding of a name to a built-in role.
+///
+/// The strings are inline, because every node decodes a grant for each write of an application.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
     /// The name of the principal.
-    pub name: String,
+    pub name: SmolStr,
     /// `read`, `write` or `admin`. Any other role allows nothing.
-    pub role: String,
+    pub role: SmolStr,
     /// Prefixes of the keys and names to which the role applies. If empty, it applies to all.
     #[serde(default)]
     pub prefixes: Vec<String>,

@@ -257,7 +257,7 @@ impl Claimant<'_> {
         let record: TokenRecord = listed.or_else(|| {
             serde_json::from_slice(self.node.policy_source().view()?.token(&id)?.data).ok()
         })?;
-        self.record.claimed_name.get_or_init(|| record.grant.name.clone());
+        self.record.claimed_name.get_or_init(|| record.grant.name.to_string());
         let TokenRecord { grant, hash, .. } = Some(record).filter(|it| it.verify(token))?;
         Some(if is_listed {
             Identity {
@@ -266,7 +266,7 @@ impl Claimant<'_> {
             }
         } else {
             Identity {
-                principal: Principal::Token { name: grant.name, id },
+                principal: Principal::Token { name: grant.name.into(), id },
                 credential: Credential::None,
             }
         })

@@ -35,8 +35,8 @@ impl Authorization {
     /// Returns the authorization of the application itself, which may read and write every key.
     /// `name` is in parentheses, so that no token can have it.
     pub(crate) fn application(name: &str) -> Self {
-        let (name, role) = (name.to_owned(), "write".to_owned());
-        let principal = Principal::Configured(Grant { name, role, prefixes: Vec::new() });
+        let grant = Grant { name: name.into(), role: "write".into(), prefixes: Vec::new() };
+        let principal = Principal::Configured(grant);
         let identity = Arc::new(Identity { principal, credential: Credential::None });
         Self { is_application: true, ..Self::new(identity, Action::Write) }
     }

@@ -107,8 +107,8 @@ impl AccessControl {
                 if let Some(name) = certificate.names.last()
                     && let Some(role) = self.file.load().certificate_role(name)
                 {
-                    let grant =
-                        Grant { name: name.clone(), role: role.to_string(), prefixes: Vec::new() };
+                    let role = role.to_string().into();
+                    let grant = Grant { name: name.into(), role, prefixes: Vec::new() };
                     return Ok(Cow::Owned(Principal::Configured(grant)));
                 }
             }
