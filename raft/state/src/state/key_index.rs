@@ -2,11 +2,12 @@
 //! order-statistic tree; Cormen et al., *Introduction to Algorithms*, 3rd edition, 14.1).
 //!
 //! Every page of an etcd list reports the number of keys in its range, which takes logarithmic time
-//! here. Nodes have no spare capacity, so the memory per key does not depend on how full they are.
+//! here. A node allocates at most one spare entry, so the memory per key does not depend on how full
+//! the nodes are.
 //!
 //! The same tree holds each [secondary index](crate::state::index_trees), in another order. There,
-//! lookups, ranges and branches use positions in place of keys. A branch has its own copy of a
-//! position, so it never keeps a removed record in memory.
+//! lookups, ranges and branches use positions in place of keys. A branch has its own copy of each
+//! [`separator`], so it never keeps a removed record in memory.
 //!
 //! **Invariants.**
 //! - All leaves have the same depth. Every node but the root has at least [`WIDTH_MIN`] entries.
@@ -14,12 +15,13 @@
 //!   own. That of the first entry is the branch's own key in its parent, and is never compared.
 
 use std::cmp::Ordering;
+use std::hint::black_box;
 use std::ops::Range;
 use std::{fmt, slice};
 
 use triomphe::Arc;
 
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::{INLINE_BYTES_MAX, Key, KeyRange};
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
 
@@ -54,16 +56,27 @@ enum Node {
 }
 
 impl Node {
-    /// Converts a node that is not empty into an entry of its parent.
-    fn into_child(self) -> (Key, KeyIndex) {
-        let first = match &self {
-            Self::Leaf(all, Order::Key) => all[0].0.clone(),
-            Self::Leaf(all, Order::Term(id)) => {
-                all[0].1.position(*id, &all[0].0).unwrap_or_default()
-            }
-            Self::Branch(all) => all[0].0.clone(),
+    /// Converts a node that is not empty into an entry of its parent. `previous` is the node on its
+    /// left, if there is one.
+    fn into_child(self, previous: Option<&Self>) -> (Key, KeyIndex) {
+        let first = self.sort_key(0);
+        let key = match previous {
+            Some(leaf @ Self::Leaf(all, _)) => separator(&leaf.sort_key(all.len() - 1), first),
+            _ => first,
         };
-        (first, KeyIndex::new(self))
+        (key, KeyIndex::new(self))
+    }
+
+    /// Returns the key, position or separator by which the entry at `index` is ordered.
+    fn sort_key(&self, index: usize) -> Key {
+        match self {
+            Self::Leaf(all, Order::Key) => all[index].0.clone(),
+            Self::Leaf(all, Order::Term(id)) => {
+                let (key, record) = &all[index];
+                record.position(*id, key).unwrap_or_default()
+            }
+            Self::Branch(all) => all[index].0.clone(),
+        }
     }
 
     /// Returns whether `revision` is that of a record, or the highest of a child.
@@ -79,6 +92,17 @@ impl Node {
             Self::Leaf(all, _) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
             Self::Branch(all) => all.iter().fold(0, |max, it| it.1.revision_max.max(max)),
         }
+    }
+}
+
+/// Returns a key that is above `last` and not above `first`, the keys on either side of the boundary
+/// between two leaves. It is the shortest one if that fits inline, so that a search need not follow a
+/// pointer (Bayer and Unterauer, *Prefix B-Trees*, 1977). Otherwise it is `first`.
+fn separator(last: &[u8], first: Key) -> Key {
+    let difference = first.iter().enumerate().position(|(at, byte)| last.get(at) != Some(byte));
+    match difference {
+        Some(at) if at < INLINE_BYTES_MAX => first[..=at].into(),
+        _ => first,
     }
 }
 
@@ -104,22 +128,29 @@ fn jump_search<T>(entries: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usi
 fn search(entries: &[(Key, Record)], order: Order, position: &[u8]) -> Result<usize, usize> {
     match order {
         Order::Key => jump_search(entries, |(key, _)| (**key).cmp(position)),
-        Order::Term(id) => jump_search(entries, |(key, record)| {
-            let term = record.term(id).unwrap_or_default();
-            (term, &**key).cmp(&position.split_at(term.len().min(position.len())))
-        }),
+        Order::Term(id) => {
+            // A prefetch: the terms are in the records, whose cache misses overlap in this loop.
+            black_box(entries.iter().fold(0, |bits, (_, record)| bits | record.revision));
+            jump_search(entries, |(key, record)| {
+                let term = record.term(id).unwrap_or_default();
+                (term, &**key).cmp(&position.split_at(term.len().min(position.len())))
+            })
+        }
     }
 }
 
 fn child_index(children: &[(Key, KeyIndex)], key: &[u8]) -> usize {
-    match jump_search(&children[1..], |(first, _)| (**first).cmp(key)) {
+    match jump_search(&children[1..], |(separator, _)| (**separator).cmp(key)) {
         Ok(index) => index + 1,
         Err(index) => index,
     }
 }
 
-fn insert_exact<T>(entries: &mut Vec<T>, index: usize, entry: T) {
-    entries.reserve_exact(1);
+/// Rounds the capacity up to an even number. That halves the reallocations, and from 8 entries on, a
+/// leaf stays in the same size class of jemalloc.
+fn insert_even<T>(entries: &mut Vec<T>, index: usize, entry: T) {
+    let capacity = (entries.len() + 1).next_multiple_of(2);
+    entries.reserve_exact(capacity - entries.len());
     entries.insert(index, entry);
 }
 
@@ -139,12 +170,13 @@ fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
     let left = &mut children[index].1;
     if left.width() > WIDTH_MAX {
         let right = match Arc::make_mut(&mut left.node) {
-            Node::Leaf(entries, order) => Node::Leaf(halve(entries), *order).into_child(),
-            Node::Branch(entries) => Node::Branch(halve(entries)).into_child(),
+            Node::Leaf(entries, order) => Node::Leaf(halve(entries), *order),
+            Node::Branch(entries) => Node::Branch(halve(entries)),
         };
+        let right = right.into_child(Some(&left.node));
         left.len -= right.1.len;
         left.forget_revision(right.1.revision_max);
-        insert_exact(children, index + 1, right);
+        insert_even(children, index + 1, right);
     }
 }
 
@@ -226,11 +258,15 @@ impl KeyIndex {
             mut rest: impl ExactSizeIterator<Item = T>,
             node: impl Fn(Vec<T>) -> Node,
         ) -> Vec<(Key, KeyIndex)> {
-            let nodes = (1..=rest.len().div_ceil(WIDTH_MAX)).rev().map(|nodes_left| {
+            let count = rest.len().div_ceil(WIDTH_MAX);
+            let mut children = Vec::<(Key, KeyIndex)>::with_capacity(count);
+            for nodes_left in (1..=count).rev() {
                 let width = rest.len() / nodes_left;
-                node(rest.by_ref().take(width).collect()).into_child()
-            });
-            nodes.collect()
+                let node = node(rest.by_ref().take(width).collect());
+                let previous = children.last().map(|(_, child)| &*child.node);
+                children.push(node.into_child(previous));
+            }
+            children
         }
         let mut level = pack(entries, |entries| Node::Leaf(entries, order));
         while level.len() > 1 {
@@ -280,7 +316,7 @@ impl KeyIndex {
                 Err(index) => {
                     let record = new(None);
                     self.created_max = self.created_max.max(record.created_revision());
-                    insert_exact(entries, index, (key.clone(), record.clone()));
+                    insert_even(entries, index, (key.clone(), record.clone()));
                     (record, None)
                 }
             },
@@ -526,9 +562,28 @@ mod tests {
     }
 
     #[test]
+    fn separator_is_the_shortest_prefix_that_fits_inline() {
+        let after = |bytes: usize, rest: &str| "x".repeat(bytes) + rest;
+        for (last, first, expected) in [
+            (after(0, "apple"), after(0, "banana"), after(0, "b")),
+            (after(0, "ab"), after(0, "abcd"), after(0, "abc")),
+            (after(0, "ab"), after(0, "ab\0"), after(0, "ab\0")),
+            (after(0, "abz"), after(0, "ac"), after(0, "ac")),
+            (after(21, "ab"), after(21, "cd"), after(21, "c")),
+            (after(22, "ab"), after(22, "cd"), after(22, "cd")),
+        ] {
+            assert_eq!(separator(last.as_bytes(), first.into()), *expected, "after {last:?}");
+        }
+    }
+
+    #[test]
     fn index_and_its_clones_match_a_sorted_map() {
         let mut rng = StdRng::seed_from_u64(crate::testing::seed::seed());
-        let random_key = |rng: &mut StdRng| Key::from(rng.random_range(0..900).to_string());
+        // The separators of the long keys are on either side of the inline limit.
+        let random_key = |rng: &mut StdRng| {
+            let prefix = "k".repeat(if rng.random() { INLINE_BYTES_MAX - 2 } else { 0 });
+            Key::from(format!("{prefix}{}", rng.random_range(0..450)))
+        };
         let (mut index, mut model, mut views) = (KeyIndex::default(), BTreeMap::new(), Vec::new());
         for step in 0..24_000_u64 {
             let key = random_key(&mut rng);
