@@ -18,8 +18,8 @@ pub struct Field<'a> {
 impl<'a> Field<'a> {
     /// Splits off the cast. [`IndexDefinition`](crate::index::IndexDefinition) validates the rest.
     pub fn new(text: &'a str) -> Self {
-        let with_cast = text.rsplit_once("::").and_then(|(path, name)| {
-            let cast = Cast::ALL.into_iter().find(|cast| cast.name() == name)?;
+        let with_cast = Cast::ALL.into_iter().find_map(|cast| {
+            let path = text.strip_suffix(cast.name())?.strip_suffix("::")?;
             Some(Self { path, cast: Some(cast) })
         });
         with_cast.unwrap_or(Self { path: text, cast: None })

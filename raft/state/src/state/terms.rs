@@ -27,9 +27,11 @@ impl Terms {
 
 impl<T: AsRef<[u8]>> FromIterator<(IndexId, T)> for Terms {
     fn from_iter<I: IntoIterator<Item = (IndexId, T)>>(terms: I) -> Self {
-        let (mut terms, mut bytes) = (Vec::from_iter(terms), Vec::new());
+        let mut terms = Vec::from_iter(terms);
         terms.sort_unstable_by_key(|(id, _)| *id);
         debug_assert!(terms.is_sorted_by(|a, b| a.0 < b.0), "a row has one term per index");
+        let sizes = terms.iter().map(|(_, term)| TERM_HEADER_BYTES_MAX + term.as_ref().len());
+        let mut bytes = Vec::with_capacity(sizes.sum());
         for (id, term) in terms {
             leb128::append(&mut bytes, id.into());
             leb128::append(&mut bytes, term.as_ref().len() as u64);

@@ -102,8 +102,9 @@ impl State {
             return None;
         }
         let term = self.get(key)?.term(index.id).filter(|term| !has_null(term))?;
-        let mut rows = self.index_tree(index.id).range(&KeyRange::prefix(term));
-        let (other, _) = rows.find(|(other, _)| *other != key)?;
-        Some(Conflict::Duplicate(other.clone()))
+        // Equal terms are adjacent, so the first other row decides. An end would take a second search.
+        let mut rows = self.index_tree(index.id).range(&KeyRange { start: term.into(), end: None });
+        let (other, record) = rows.find(|(other, _)| *other != key)?;
+        (record.term(index.id) == Some(term)).then(|| Conflict::Duplicate(other.clone()))
     }
 }
