@@ -220,6 +220,8 @@ impl Policy {
         self.check_credential(principal, || clock_ms)?;
         let may = |action, range| self.allowed(principal, action, Some(&range));
         let is_allowed = match op {
+            // As in a transaction, access to all keys saves building the range of this one.
+            Op::Put { .. } | Op::Delete { .. } if may(Action::Write, KeyRange::all()) => true,
             Op::Put { key, .. } | Op::Delete { key, .. } => {
                 may(Action::Write, KeyRange::single(key))
             }

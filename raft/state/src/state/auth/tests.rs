@@ -310,3 +310,22 @@ fn login_lasts_as_long_as_its_password() {
         assert_eq!((state.revision(), state.key_count()), (0, 0));
     }
 }
+
+#[test]
+fn reading_every_key_does_not_allow_writing_one() {
+    let mut state = State::default();
+    set_users(&mut state, "h", &[("u", &["a"])]);
+    let mut accounts = Accounts::clone(&state.policy.accounts);
+    accounts.revision += 1;
+    let read_all =
+        Permission { range: KeyRange::all().after(""), can_read: true, can_write: false };
+    accounts.roles.get_mut("u").unwrap().push(read_all);
+    submit(&mut state, ROOT, &Op::SetAccounts(accounts.encode().unwrap())).unwrap();
+    let grant = Grant { name: "r".into(), role: "read".into(), prefixes: Vec::new() };
+    for principal in [user("u"), Principal::Configured(grant)] {
+        assert!(state.policy.allowed(&principal, Action::Read, Some(&KeyRange::all())));
+        for op in [put("b", b""), Op::delete("b")] {
+            assert_eq!(submit(&mut state, &principal, &op), Err(Rejection::Forbidden), "{op:?}");
+        }
+    }
+}
