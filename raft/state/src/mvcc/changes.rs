@@ -243,6 +243,37 @@ pub fn recreate_lists(
     Ok(SegmentLists { replaced_values: Some(replaced_values), deletions })
 }
 
+/// Reads the retained changes in `segment`, but not their values. Calls `pause` after each. Blocks on
+/// disk I/O.
+///
+/// # Errors
+/// See [`ChangeReader`].
+pub fn verify_changes(
+    history: &History,
+    segment: &Segment,
+    mut pause: impl FnMut(),
+) -> io::Result<()> {
+    if !segment.has_changes() || segment.last_revision() <= history.compacted_revision {
+        return Ok(());
+    }
+    let mut reader = ChangeReader::new(&history.log);
+    let start = segment.start().max(history.start());
+    let end = segment.end();
+    let mut address = start;
+    while address < end {
+        let change;
+        (change, address) = read_change(&mut reader.frames, address)?;
+        // The record that a retained change replaced may be in a compacted one.
+        if let PreviousV1::At(previous) = change.previous
+            && previous < start
+        {
+            read_change(&mut reader.lookups, previous)?;
+        }
+        pause();
+    }
+    Ok(())
+}
+
 /// Converts a change, after reading its previous record if necessary.
 pub(super) fn read_event(
     frames: &mut FrameReader<'_>,
@@ -305,11 +336,7 @@ pub(super) fn fetch_record(
     local: io::Error,
 ) -> io::Result<Record> {
     let request = ReplicaRequestV1::Record { key: key.clone(), revision };
-    let response = log.fetch_blocking(request, local).map_err(unreadable)?;
+    let response = log.fetch_blocking(request, local)?;
     let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
     Ok(record.to_record())
-}
-
-pub(super) fn unreadable(error: io::Error) -> io::Error {
-    io::Error::other(format!("cannot read the history: {error}"))
 }

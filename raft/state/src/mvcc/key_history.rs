@@ -3,9 +3,10 @@
 use std::io;
 
 use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::{ChangeReader, unreadable};
+use crate::mvcc::changes::ChangeReader;
 use crate::state::contents::State;
 use crate::state::history::Removal;
+use crate::value_log::deletions::DeletionQuery;
 
 /// The last change of a key in one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,7 +29,7 @@ pub enum KeyOutcome {
 }
 
 /// Returns up to `limit` changes of `key` before the revision `before`, newest first. The last of all
-/// is the put that is current at the oldest readable revision, if there is one.
+/// is the put that is current at the compacted revision, if there is one.
 ///
 /// # Errors
 /// See [`ChangeReader`]. Damaged changes are not requested from other members.
@@ -38,13 +39,12 @@ pub fn key_history(
     before: u64,
     limit: usize,
 ) -> io::Result<Vec<KeyChange>> {
-    let (log, oldest) = (&state.history.log, state.oldest_readable_revision());
+    let (log, oldest) = (&state.history.log, state.compacted_revision());
     let mut deletions = Vec::new();
     // A key that has existed throughout was not deleted, and reading that may take many files.
     if state.get(key).is_none_or(|record| record.created_revision() > oldest) {
-        let visit = |deletion| deletions.push(deletion);
-        let range = KeyRange::single(key);
-        state.history.visit_deletions(&range, before, oldest + 1..=u64::MAX, visit)?;
+        let query = DeletionQuery::new(KeyRange::single(key), before, oldest + 1..=u64::MAX);
+        state.history.visit_deletions(query, |deletion, _| deletions.push(deletion))?;
     }
     deletions.sort_unstable_by_key(|deletion| deletion.revision);
     let (mut reader, mut changes) = (ChangeReader::new(log), Vec::new());
@@ -68,7 +68,7 @@ pub fn key_history(
                 // Only the first record can be far away, and so needs the shortcuts.
                 let boundary =
                     if changes.is_empty() { reader.address_after(at)? } else { u64::MAX };
-                Some(reader.record_at(key, at, boundary, address).map_err(unreadable)?)
+                Some(reader.record_at(key, at, boundary, address)?)
             }
             (_, None) => None,
         };
@@ -79,7 +79,7 @@ pub fn key_history(
                 (record.revision, record.address, KeyOutcome::Put { version, bytes })
             }
             (None, Some(deletion)) => {
-                let removal = reader.removal_at(deletion.address).map_err(unreadable)?;
+                let removal = reader.removal_at(deletion.address)?;
                 (deletion.revision, deletion.address, KeyOutcome::Removed(removal))
             }
             (None, None) => break,

@@ -14,6 +14,7 @@ use crate::state::contents::State;
 use crate::state::deletion_summary::DeletionSummaryV1;
 use crate::state::query::Selection;
 use crate::state::record::{PinnedRecord, Record};
+use crate::value_log::deletions::DeletionQuery;
 
 /// A request for one page of keys. Internal keys are never listed or counted.
 #[derive(Debug, Clone)]
@@ -145,16 +146,37 @@ struct Snapshot<'a> {
 impl<'a> Snapshot<'a> {
     /// Prepares reads within `range`. Blocks on disk I/O if deletions since `revision` were evicted.
     fn new(state: &'a State, range: &KeyRange, revision: u64) -> io::Result<Self> {
+        Self::of_first_keys(state, range, revision, usize::MAX, false)
+    }
+
+    /// Like [`Snapshot::new`], for a caller that reads only the first `keys_max` keys, or the last
+    /// ones if `reverse`.
+    fn of_first_keys(
+        state: &'a State,
+        range: &KeyRange,
+        revision: u64,
+        keys_max: usize,
+        reverse: bool,
+    ) -> io::Result<Self> {
+        let history = &state.history;
         let has_survived = |record: &Record| record.created_revision() <= revision;
-        if state.history.has_tombstones_after(revision)
+        if revision == state.revision()
+            || history.has_tombstones_after(revision) && history.log.lost_revision() <= revision
             || range.is_single() && state.get(&range.start).is_some_and(has_survived)
         {
             return Ok(Self { state, revision, deleted: None });
         }
+        let query = DeletionQuery::new(range.clone(), revision, revision + 1..=u64::MAX);
         let mut deleted = Vec::new();
-        state.history.visit_deletions(range, revision, revision + 1..=u64::MAX, |deletion| {
+        history.visit_deletions(DeletionQuery { reverse, ..query }, |deletion, range| {
             if !deletion.key.is_internal() {
                 deleted.push((deletion.key, deletion.address));
+            }
+            if deleted.len() / 2 > keys_max {
+                deleted.sort_unstable_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
+                let (surplus, _) = &deleted[keys_max];
+                *range = if reverse { range.after(surplus) } else { range.before(surplus) };
+                deleted.truncate(keys_max);
             }
         })?;
         deleted.sort_unstable();
@@ -170,7 +192,10 @@ pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage>
     let revision = request.revision.unwrap_or(state.revision());
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
     let needed = if request.count { request.range.clone() } else { request.remaining_range() };
-    let snapshot = Snapshot::new(state, &needed, revision)?;
+    let is_plain = !request.count && request.offset == 0 && request.rollup.is_none();
+    // One more key tells whether another page follows.
+    let keys_max = if is_plain { request.limit.saturating_add(1) } else { usize::MAX };
+    let snapshot = Snapshot::of_first_keys(state, &needed, revision, keys_max, request.reverse)?;
     let (mut keys, rollup) = (page_keys(&snapshot, request), request.rollup.as_ref());
     let count = |range: &KeyRange| count_at(&snapshot, range);
     let mut record_of = record_reader(state, revision);
@@ -282,7 +307,7 @@ pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
 /// compacted revision.
 pub fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool> {
     let (summary, revision) = (DeletionSummaryV1::of(state)?, state.compacted_revision());
-    if !summary.covers(after) || state.history.log.lost_revision() > revision {
+    if !summary.covers(after) || state.history.has_lost_changes() {
         return Ok(false);
     }
     let (mut record_of, mut has_key) = (record_reader(state, revision), false);

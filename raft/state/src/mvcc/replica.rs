@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::codec;
 use crate::command::key::Key;
-use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor, to_event, unreadable};
+use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor, to_event};
 use crate::mvcc::range::local_record;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
@@ -141,22 +141,43 @@ pub(crate) fn read_events(
     cursor: EventCursor,
     revision: u64,
 ) -> io::Result<EventBatch> {
-    let (range, after, events_max) = (cursor.range, cursor.batch.scanned, cursor.events_max);
-    let local = match ChangeReader::new(log).events(&range, after, revision, events_max) {
-        Ok(batch) => return Ok(batch),
-        Err(error) => error,
-    };
+    let mut reader = ChangeReader::new(log);
+    let local =
+        match reader.events(&cursor.range, cursor.batch.scanned, revision, cursor.events_max) {
+            Ok(batch) => return Ok(batch),
+            Err(error) => error,
+        };
+    let mut events = Vec::new();
+    let scanned = fetch_changes(log, cursor, revision, local, |change| {
+        events.push(to_event(change, log));
+        Ok(true)
+    })?;
+    Ok(EventBatch { events, scanned })
+}
+
+/// Fetches the next changes of `cursor` up to `revision`, because reading the first failed with `local`.
+/// Offers them to `visit`, until that refuses one. Returns the position after which to continue. Blocks
+/// on network I/O.
+pub(super) fn fetch_changes(
+    log: &ValueLog,
+    cursor: EventCursor,
+    revision: u64,
+    local: io::Error,
+    mut visit: impl FnMut(ChangeV1<'_>) -> io::Result<bool>,
+) -> io::Result<EventId> {
     let request = ReplicaRequestV1::Changes {
-        range,
-        after: after.parts(),
+        range: cursor.range,
+        after: cursor.batch.scanned.parts(),
         revision,
-        events_max: u32::try_from(events_max).unwrap_or(EVENTS_MAX),
+        events_max: u32::try_from(cursor.events_max).unwrap_or(EVENTS_MAX),
     };
-    let response = log.fetch_blocking(request, local).map_err(unreadable)?;
+    let response = log.fetch_blocking(request, local)?;
     let (changes, (revision, position)): (Vec<ChangeV1<'_>>, _) =
         codec::decode_v2("changes", &response)?;
-    Ok(EventBatch {
-        events: changes.into_iter().map(|change| to_event(change, log)).collect(),
-        scanned: EventId::within_revision(revision, position),
-    })
+    for change in changes {
+        if !visit(change)? {
+            return Ok(EventId::within_revision(change.revision, change.position).before_event());
+        }
+    }
+    Ok(EventId::within_revision(revision, position))
 }

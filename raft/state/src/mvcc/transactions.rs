@@ -6,11 +6,13 @@
 use std::io;
 
 use crate::command::key::{Key, KeyRange};
-use crate::mvcc::changes::{read_change, read_event, unreadable};
+use crate::mvcc::changes::{EventCursor, read_change, read_event};
+use crate::mvcc::replica::fetch_changes;
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use crate::state::record::PinnedRecord;
+use crate::value_log::ValueLog;
 use crate::value_log::reader::FrameReader;
 
 /// The key that a revert puts and deletes first in each of its transactions, to say what it undoes.
@@ -97,7 +99,7 @@ impl ChangeScan {
     /// empty. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Fails if the history is unreadable. Damaged changes are not requested from other members.
+    /// Fails if no member can read a change.
     pub fn read(
         &self,
         state: &State,
@@ -179,29 +181,60 @@ impl ChangeScan {
             && (!is_bookkeeping(key) || is_bookkeeping(&self.range.start))
     }
 
-    /// Offers every change to `visit`, with its address, until that refuses one.
+    /// Offers every change to `visit`, with its address, until that refuses one. A change that this node
+    /// cannot read comes from another member, and has the address of the mark before it.
     fn run(
         &self,
         state: &State,
         mut visit: impl FnMut(ChangeV1<'_>, u64) -> io::Result<bool>,
     ) -> io::Result<Option<EventId>> {
         let log = &state.history.log;
-        let mut frames = FrameReader::new(log);
-        let (revision, position) = self.after.next_event();
-        let mut address = log.seek(revision, position);
         let mut scanned = 0;
+        let mut offer = |change: ChangeV1<'_>, address| {
+            let is_spent = scanned >= SCANNED_CHANGES_MAX && change.position == 1;
+            scanned += 1;
+            Ok(!is_spent && visit(change, address)?)
+        };
+        let mut after = self.after;
+        while after < EventId::end_of(self.until) {
+            let local = match self.run_locally(log, &mut after, &mut offer) {
+                Ok(next) => return Ok(next),
+                Err(error) => error,
+            };
+            let mut is_accepted = true;
+            let cursor = EventCursor::new(KeyRange::all(), after, usize::MAX);
+            after = fetch_changes(log, cursor, self.until, local, |change| {
+                is_accepted = offer(change, log.seek(change.revision, change.position))?;
+                Ok(is_accepted)
+            })?;
+            if !is_accepted {
+                return Ok(Some(after));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Like [`ChangeScan::run`], but reads only this node's changes, and advances `after` past each.
+    fn run_locally(
+        &self,
+        log: &ValueLog,
+        after: &mut EventId,
+        mut visit: impl FnMut(ChangeV1<'_>, u64) -> io::Result<bool>,
+    ) -> io::Result<Option<EventId>> {
+        let mut frames = FrameReader::new(log);
+        let (revision, position) = after.next_event();
+        let mut address = log.seek(revision, position);
         while address < log.end() {
-            let (change, next) = read_change(&mut frames, address).map_err(unreadable)?;
+            let (change, next) = read_change(&mut frames, address)?;
             let id = EventId::within_revision(change.revision, change.position);
             if change.revision > self.until {
                 break;
             }
-            if id > self.after {
-                let is_spent = scanned >= SCANNED_CHANGES_MAX && change.position == 1;
-                if is_spent || !visit(change, address).map_err(unreadable)? {
+            if id > *after {
+                if !visit(change, address)? {
                     return Ok(Some(id.before_event()));
                 }
-                scanned += 1;
+                *after = id;
             }
             address = next;
         }

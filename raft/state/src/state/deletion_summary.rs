@@ -17,6 +17,7 @@ use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::state::contents::{SUMMARY_KEY, State};
+use crate::value_log::deletions::DeletionQuery;
 
 /// Maximum number of ranges, and length of their bounds. Together they limit a summary to 70 KB.
 const RANGES_MAX: usize = 256;
@@ -45,7 +46,8 @@ impl DeletionSummaryV1 {
     pub fn encode_through(state: &State, revision: u64) -> io::Result<Bytes> {
         let mut summary = Self { through: revision, ..Self::of(state)? };
         let discarded = state.compacted_revision() + 1..=revision;
-        state.history.visit_deletions(&KeyRange::all(), u64::MAX, discarded, |deletion| {
+        let query = DeletionQuery::new(KeyRange::all(), u64::MAX, discarded);
+        state.history.visit_deletions(query, |deletion, _| {
             let key = &deletion.key;
             if !key.is_internal() {
                 let prefix = key.get(..BOUND_BYTES_MAX);

@@ -9,7 +9,7 @@
 
 use std::borrow::Cow;
 use std::io;
-use std::ops::{Bound, RangeInclusive};
+use std::ops::Bound;
 
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,8 @@ use crate::state::memory;
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
 use crate::state::terms::Terms;
 use crate::state::value_reads::ValueReads;
+use crate::storage_error::corruption;
+use crate::value_log::deletions::DeletionQuery;
 use crate::value_log::index::ChangeSummary;
 use crate::value_log::{Deletion, ValueLog, ValueRef};
 
@@ -125,33 +127,35 @@ impl History {
         self.deletions.range((first(start), first(end)))
     }
 
-    /// Passes `visit` each deletion at one of `revisions` of a key in `range` that was created by
-    /// `created_revision`, in no order. `revisions` must not be compacted. Blocks on disk I/O.
+    /// Passes `visit` each deletion that `query` selects, in no order, and the query's range, which it
+    /// may narrow. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Fails if the index of a value file is unreadable. The file is then suspect.
+    /// Reports corruption if some of these deletions are lost. Also fails if the index of a value file
+    /// is unreadable. The file is then suspect.
     pub(crate) fn visit_deletions(
         &self,
-        range: &KeyRange,
-        created_revision: u64,
-        revisions: RangeInclusive<u64>,
-        mut visit: impl FnMut(Deletion),
+        mut query: DeletionQuery,
+        mut visit: impl FnMut(Deletion, &mut KeyRange),
     ) -> io::Result<()> {
-        let evicted = *revisions.start()..=self.evicted_revision;
+        let (first_revision, last_revision) = query.revisions.clone().into_inner();
+        let lost_revision = self.log.lost_revision();
+        if first_revision <= lost_revision {
+            return Err(corruption(format!("deletions up to revision {lost_revision} are lost")));
+        }
+        let evicted = first_revision..=self.evicted_revision;
         let segments = self.log.segments().iter();
         for segment in segments.filter(|segment| evicted.contains(&segment.last_revision())) {
-            let deletions = segment.read_deletions(range, created_revision)?.into_iter();
-            deletions.filter(|it| revisions.contains(&it.revision)).for_each(&mut visit);
-            if segment.last_revision() >= *revisions.end() {
+            segment.visit_deletions(&mut query, &mut visit)?;
+            if segment.last_revision() >= last_revision {
                 break;
             }
         }
-        for (id, tombstone) in self.tombstones(range) {
-            if id.1 > self.evicted_revision
-                && revisions.contains(&id.1)
-                && tombstone.created_revision <= created_revision
+        for (id @ (key, revision), tombstone) in self.tombstones(&query.range) {
+            if *revision > self.evicted_revision
+                && query.selects(key, tombstone.created_revision, *revision)
             {
-                visit(tombstone.to_deletion(id));
+                visit(tombstone.to_deletion(id), &mut query.range);
             }
         }
         Ok(())
@@ -166,7 +170,22 @@ impl History {
 
     /// Returns the approximate size of the retained changes in bytes, including their values.
     pub fn bytes(&self) -> u64 {
-        self.log.end() - self.log.seek(self.compacted_revision + 1, 1)
+        self.log.end() - self.start()
+    }
+
+    /// Returns the address at which the retained changes begin, or a slightly earlier one.
+    pub fn start(&self) -> u64 {
+        self.log.seek(self.compacted_revision + 1, 1)
+    }
+
+    /// Returns the revision up to which a retained change is known to be unreadable on this node.
+    pub fn damaged_revision(&self) -> Option<u64> {
+        Some(self.log.damaged_revision()).filter(|revision| *revision > self.compacted_revision)
+    }
+
+    /// Returns whether this node lacks the deletions and the times of some retained changes.
+    pub fn has_lost_changes(&self) -> bool {
+        self.log.lost_revision() > self.compacted_revision
     }
 
     /// Appends the changes of a command that has succeeded, and turns them into events.

@@ -8,6 +8,7 @@ use crate::state::contents::State;
 use crate::state::prefetch::Prefetch;
 use crate::state::record::{PinnedRecord, Record};
 use crate::value_log::ValueRef;
+use crate::value_log::deletions::DeletionQuery;
 use crate::value_log::segment::OpenFile;
 
 /// Maximum size of the values that are read before one command: twice as much as it may use,
@@ -67,8 +68,8 @@ impl State {
     pub fn last_deleted_keys(&self) -> io::Result<Vec<Key>> {
         let mut keys = Vec::new();
         let revisions = self.revision.max(self.compacted_revision() + 1)..=self.revision;
-        let visit = |deletion: crate::value_log::Deletion| keys.push(deletion.key);
-        self.history.visit_deletions(&KeyRange::all(), u64::MAX, revisions, visit)?;
+        let query = DeletionQuery::new(KeyRange::all(), u64::MAX, revisions);
+        self.history.visit_deletions(query, |deletion, _| keys.push(deletion.key))?;
         keys.retain(|key| !key.is_internal() && self.get(key).is_none());
         keys.sort_unstable();
         Ok(keys)

@@ -3,7 +3,7 @@
 //! The index of a segment has two lists that grow with its changes: the deletions, which past reads
 //! need, and the replaced values, which garbage collection needs. Memory holds them only for the
 //! newest segments. The others are *evicted*: their lists are read from their files on demand. A
-//! [`ListSummary`] spares most of those reads.
+//! [`ListSummary`] spares most of those reads, and [`super::deletions`] shortens the others.
 
 use std::collections::BTreeMap;
 use std::io;

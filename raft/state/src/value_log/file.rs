@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
@@ -76,6 +76,8 @@ pub struct ValueFile {
     is_suspect: AtomicBool,
     /// The addresses of the corrupt values that no member could supply.
     lost_values: Mutex<BTreeSet<u64>>,
+    /// The last revision whose change needs unreadable bytes of the file, or 0.
+    damaged_revision: AtomicU64,
     /// The number of reads by scans from each region, up to 255.
     region_reads: [AtomicU8; REGIONS_MAX],
 }
@@ -91,6 +93,7 @@ impl ValueFile {
             is_listed: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
             lost_values: Mutex::default(),
+            damaged_revision: AtomicU64::new(0),
             region_reads: Default::default(),
         })
     }
@@ -134,6 +137,14 @@ impl ValueFile {
         self.read_at(&file, &mut frame, descriptor.index_offset)?;
         codec::decode_frame(&frame, 0)
             .ok_or_else(|| self.corruption_error("the checksum of its index does not match"))
+    }
+
+    /// Calls `read`, and once more if it fails. A second failure marks the file as suspect.
+    pub(super) fn read_with_retry<T>(
+        &self,
+        read: impl Fn(&Self) -> io::Result<T>,
+    ) -> io::Result<T> {
+        read(self).or_else(|_| read(self)).map_err(|error| self.report_damage(error))
     }
 
     /// Opens a file whose index is corrupt. Returns what the index still says about the location of
@@ -267,6 +278,15 @@ impl ValueFile {
     /// Returns the addresses of the corrupt values that no member could supply.
     pub fn lost_values(&self) -> MutexGuard<'_, BTreeSet<u64>> {
         self.lost_values.lock()
+    }
+
+    /// Records the last revision whose change needs unreadable bytes of the file, or 0 for none.
+    pub fn set_damaged_revision(&self, revision: u64) {
+        self.damaged_revision.store(revision, Ordering::SeqCst);
+    }
+
+    pub(super) fn damaged_revision(&self) -> u64 {
+        self.damaged_revision.load(Ordering::SeqCst)
     }
 
     pub(super) fn is_lost(&self, address: u64) -> bool {

@@ -19,6 +19,8 @@
 //! **Damage.** A read that fails twice marks its file as *suspect*, and the caller turns to the
 //! other members ([`replicas`]). A background task verifies suspect files and replaces the damaged
 //! ones ([`repair`]). Files that cannot even be opened at startup are [`rebuild`]'s concern.
+//! Neither can restore a change, which has this node's addresses. The log then reports a
+//! [`ValueLog::damaged_revision`], until the store replaces all of it with another member's.
 //!
 //! **Invariants.**
 //! - Segments are ordered by address and disjoint.
@@ -32,6 +34,7 @@
 pub mod batch;
 pub mod builder;
 pub mod collection;
+pub(crate) mod deletions;
 pub mod directory;
 mod eviction;
 pub(crate) mod file;
@@ -379,9 +382,16 @@ impl ValueLog {
     }
 
     fn last_marked_revision(&self, is_early: impl Fn(&Mark) -> bool) -> u64 {
-        let mut newest_first = self.segments.iter().rev();
+        // The mark that stands in for lost changes has neither their time nor their address.
+        let mut newest_first = self.segments.iter().rev().filter(|segment| segment.has_changes());
         let mark = newest_first.find_map(|segment| segment.last_mark(&is_early));
         mark.map_or(0, |mark| mark.revision)
+    }
+
+    /// Returns the revision up to which a change or its value is known to be unreadable, or 0.
+    pub fn damaged_revision(&self) -> u64 {
+        let files = self.segments.iter().filter_map(|segment| segment.file());
+        files.map(|file| file.damaged_revision()).fold(self.lost_revision(), u64::max)
     }
 }
 

@@ -86,8 +86,7 @@ impl ValueLog {
         Ok(())
     }
 
-    /// Returns the revision up to which this node may lack changes and deletions, or 0. An earlier
-    /// revision must not be read here, even if it is not compacted.
+    /// Returns the revision up to which this node may lack deletions, and the times of changes, or 0.
     pub fn lost_revision(&self) -> u64 {
         let mut newest_first = self.segments.iter().rev();
         newest_first.find_map(|it| it.lost_revision()).unwrap_or(0)

@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 
 use crate::command::key::KeyRange;
 use crate::storage_error::corruption;
+use crate::value_log::deletions::DeletionQuery;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::eviction::ListSummary;
 use crate::value_log::file::{DATA_OFFSET, FileWriter, SCAN_READS_MIN, ValueFile};
@@ -96,7 +97,7 @@ impl Segment {
 
     /// Creates the segment of a finished file.
     pub(super) fn finished(file: Arc<ValueFile>, index: SegmentIndex) -> Self {
-        let mut contents = Contents {
+        let contents = Contents {
             written: index.end,
             list_bytes: index.list_bytes(),
             summary: ListSummary::of(&index),
@@ -104,8 +105,9 @@ impl Segment {
             is_sealed: true,
             ..Contents::default()
         };
-        contents.index.deletions = Vec::new();
-        Self { file: file.into(), ..Self::with_contents(contents) }
+        let segment = Self { file: file.into(), ..Self::with_contents(contents) };
+        segment.release_deletions();
+        segment
     }
 
     fn with_contents(contents: Contents) -> Self {
@@ -243,31 +245,32 @@ impl Segment {
         let is_on_disk = contents.is_evicted && contents.summary.has_replaced_value_before(end);
         drop(contents);
         if is_on_disk {
-            values = self.read_index()?.replaced_values;
+            let file = self.file().ok_or(io::ErrorKind::NotFound)?;
+            values = file.read_with_retry(ValueFile::read_index)?.replaced_values;
         }
         values.retain(|(_, value)| value.address < end);
         Ok(values)
     }
 
-    /// Reads the deletions of the keys in `range` that were created by `created_revision`. The segment
-    /// must be finished. Blocks on disk I/O.
-    pub(crate) fn read_deletions(
+    /// See [`ValueFile::visit_deletions`]. The segment must be finished.
+    pub(crate) fn visit_deletions(
         &self,
-        range: &KeyRange,
-        created_revision: u64,
-    ) -> io::Result<Vec<Deletion>> {
-        if !self.contents.read().summary.may_have_deletion(range, created_revision) {
-            return Ok(Vec::new());
+        query: &mut DeletionQuery,
+        visit: &mut impl FnMut(Deletion, &mut KeyRange),
+    ) -> io::Result<()> {
+        if !self.contents.read().summary.may_have_deletion(&query.range, query.created_revision) {
+            return Ok(());
         }
-        let mut deletions = self.read_index()?.deletions;
-        deletions.retain(|it| it.created_revision <= created_revision && range.contains(&it.key));
-        Ok(deletions)
+        self.file().ok_or(io::ErrorKind::NotFound)?.visit_deletions(query, visit)
     }
 
-    /// Reads the index with one retry. A failure marks the file as suspect.
-    fn read_index(&self) -> io::Result<SegmentIndex> {
-        let file = self.file().ok_or(io::ErrorKind::NotFound)?;
-        file.read_index().or_else(|_| file.read_index()).map_err(|error| file.report_damage(error))
+    /// Frees the deletions of a finished segment, which are read from its file from now on.
+    fn release_deletions(&self) {
+        let deletions = std::mem::take(&mut self.contents.write().index.deletions);
+        if let Some(file) = self.file().filter(|_| !deletions.is_empty()) {
+            // The first read repeats this if it fails, and reports the error.
+            drop(file.cache_outlines(&deletions));
+        }
     }
 
     /// Frees the list of replaced values if a durable checkpoint has compacted all of its entries.
@@ -365,7 +368,7 @@ impl Segment {
             let summary = ListSummary::of(&self.contents.read().index);
             self.contents.write().summary = summary;
             writer.finish(&self.contents.read().index)?;
-            self.contents.write().index.deletions = Vec::new();
+            self.release_deletions();
             *slot = None;
         }
         Ok(file)
