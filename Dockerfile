@@ -66,5 +66,5 @@ VOLUME /data
 EXPOSE 8080 2379 7080
 USER 10001:10001
 HEALTHCHECK --interval=10s --timeout=5s --start-period=30s --retries=3 \
-  CMD ["hearth", "health"]
+  CMD ["hearth", "health", "--ready"]
 ENTRYPOINT ["hearthd"]

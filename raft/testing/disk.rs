@@ -70,7 +70,7 @@ impl Disk {
 pub(crate) fn plan(state: &State, revision: u64, is_disk_low: bool) -> Vec<Rewrite> {
     let values = || state.stored_values();
     let log = &state.history.log;
-    log.plan_collection(revision, is_disk_low.then_some(u64::MAX), values).unwrap()
+    log.plan_collection(revision, is_disk_low.then_some(u64::MAX), values).unwrap().rewrites
 }
 
 /// Returns whether a file of `log` awaits verification.

@@ -15,7 +15,7 @@ use crate::retry::RequestKind;
 pub struct Health {
     /// Whether the node responded with status 200.
     pub healthy: bool,
-    /// The checks that the node reported.
+    /// The checks that the node reported. `history` may fail although the node is healthy.
     pub checks: Vec<Check>,
     /// The node's cluster ID, or `None` while the node is starting.
     pub cluster_id: Option<String>,
@@ -72,7 +72,8 @@ impl Health {
     }
 }
 
-/// Parses lines of the form `[+]name ok` and `[-]name failed: reason`. Other lines are skipped.
+/// Parses lines of the form `[+]name ok`, `[-]name failed: reason` and `[!]name failed: reason`, which
+/// is a warning. Other lines are skipped.
 fn parse_checks(body: &[u8]) -> Vec<Check> {
     let text = String::from_utf8_lossy(body);
     text.lines().filter_map(|line| parse_check(line.trim())).collect()
@@ -83,7 +84,7 @@ fn parse_check(line: &str) -> Option<Check> {
         let name = rest.strip_suffix(" ok").unwrap_or(rest).trim().to_owned();
         return Some(Check { name, failure: None });
     }
-    let rest = line.strip_prefix("[-]")?;
+    let rest = line.strip_prefix("[-]").or_else(|| line.strip_prefix("[!]"))?;
     let (name, reason) = rest.split_once(' ').unwrap_or((rest, "failed"));
     let reason = reason.strip_prefix("failed:").unwrap_or(reason).trim();
     Some(Check { name: name.trim_end_matches(':').to_owned(), failure: Some(reason.to_owned()) })

@@ -22,14 +22,19 @@ use crate::support::text::escape_control_chars;
 /// clusters.
 ///
 /// Prints one line per endpoint, in the order given. An unreachable endpoint fails the check named
-/// `reachable`, and one that lacks the etcd API of the others fails `etcd_api`.
+/// `reachable`, one whose history is damaged fails `history`, and one that lacks the etcd API of the
+/// others fails `etcd_api`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With the default endpoints, those without a node are left out, and the \
     members that the cluster reports as unhealthy are listed by name instead.\n\
     With -o json: \
     [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
     took_ms is omitted if there was no response.")]
-pub struct Health {}
+pub struct Health {
+    /// Pass every node that is ready, even if its history is damaged. For supervisors
+    #[arg(long)]
+    ready: bool,
+}
 
 /// Name of the check that an unreachable endpoint fails.
 const REACHABILITY_CHECK: &str = "reachable";
@@ -65,6 +70,10 @@ impl Health {
         let client = &connection.client(output)?;
         let mut results = probe_all(client, Duration::MAX).await;
         check_etcd_api(client, &mut results).await;
+        for result in results.iter_mut().filter(|_| !self.ready) {
+            // A ready node may report warnings.
+            result.healthy &= result.failing.is_empty();
+        }
         if is_guess {
             replace_guesses(client, &mut results).await;
         }
@@ -95,6 +104,7 @@ async fn replace_guesses(client: &Client, results: &mut Vec<EndpointHealth>) {
             None if is_probed => continue,
             None if member.disk_low => ("disk", "free space is below storage.disk_free_min"),
             None if member.state == MemberState::Quarantined => ("state", "it is quarantined"),
+            None if member.damaged_history_revision.is_some() => ("history", "it is damaged"),
             None => continue,
         };
         let failing = vec![FailedCheck { name: name.to_owned(), reason: reason.to_owned() }];

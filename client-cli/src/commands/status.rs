@@ -35,8 +35,8 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         writes.\n\
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
-        Exits with code 1 if there is no quorum, a member is quarantined or has lost values, the \
-        node was removed, or the endpoints belong to different clusters.\n\
+        Exits with code 1 if there is no quorum, a member is quarantined or has lost values or \
+        history, the node was removed, or the endpoints belong to different clusters.\n\
         With -o json: the response of GET /v1/cluster.")]
 pub struct Status {
     /// Show all available columns
@@ -56,7 +56,10 @@ impl Status {
         ensure_same_cluster(client, CLUSTER_ID_TIMEOUT).await?;
         let is_available =
             cluster.removed.is_none() && cluster.reachable_voter_count() >= cluster.quorum;
-        let is_damaged = |member: &Member| is_quarantined(member) || member.lost_values.is_some();
+        let is_damaged = |member: &Member| {
+            is_quarantined(member)
+                || member.lost_values.or(member.damaged_history_revision).is_some()
+        };
         if is_available && !cluster.members.iter().any(is_damaged) {
             Ok(())
         } else {
@@ -116,6 +119,15 @@ impl Status {
                     format!("{name} HAS {count} LOST VALUE{}: ", plural(count).to_uppercase());
                 let remedy = "no member supplied a copy. Its log names the keys";
                 output.line(&(output.paint(Colour::Red, &heading) + remedy))?;
+            }
+            if let Some(revision) = member.damaged_history_revision {
+                let heading =
+                    output.paint(Colour::Red, &format!("THE HISTORY OF {name} IS DAMAGED: "));
+                output.line(&format!(
+                    "{heading}it cannot read some changes up to revision {revision}, and fetches \
+                     them from an intact member. If there is none, give them up with `hearth kv \
+                     compact {revision}`"
+                ))?;
             }
         }
         output.line("")?;

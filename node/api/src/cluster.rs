@@ -242,6 +242,10 @@ pub struct Member {
     /// one. Absent if none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_values: Option<u64>,
+    /// The revision up to which some changes are unreadable on the member, until it has fetched them or
+    /// they are compacted. Absent if its history is intact.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub damaged_history_revision: Option<u64>,
     /// The paths at which the member keeps its data from before a rejoin or recovery. Hearth never
     /// reads or deletes them. Absent if none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

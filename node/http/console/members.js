@@ -35,11 +35,13 @@ export function findLeader(cluster) {
   return cluster.members.find(member => claims(member) && member.term === latestTerm);
 }
 
-function listFaults({ name, awaited, state, disk_low: isDiskLow, lost_values: lost }) {
+function listFaults(member) {
+  const { name, awaited, state, disk_low: isDiskLow, lost_values: lost } = member;
   const faults = [
     !awaited && STATE_FAULTS[state],
     isDiskLow && 'is low on disk space',
     lost && `has ${formatCount(lost, 'lost value')}`,
+    member.damaged_history_revision && 'has a damaged history',
   ];
   return faults.filter(Boolean).map(fault => `${name} ${fault}`);
 }

@@ -12,14 +12,23 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::ArcSwap;
+use hearthdb_state::state::history::History;
+use hearthdb_storage::checkpoint::SMALL_CHECKPOINT_BYTES_MAX;
 use hearthdb_storage::disk::space::{DiskMonitor, DiskSpace};
 
 use crate::transport::rpc::message::CapacityV1;
 
-/// While a majority is short of space, the history may take the free space divided by this.
-const HISTORY_FREE_SPACE_DIVISOR: u64 = 8;
+/// While a majority is short of space, the history may grow by the free space divided by this.
+const GROWTH_FREE_SPACE_DIVISOR: u64 = 8;
 /// Lower bound of that limit. This much history fits in the space of the ballast.
-const HISTORY_BYTES_MIN: u64 = 1 << 20;
+const GROWTH_BYTES_MIN: u64 = 1 << 20;
+
+/// The part of the history that was written while disk space was low, and its limit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HistoryGrowth {
+    pub(crate) bytes: u64,
+    pub(crate) bytes_max: u64,
+}
 
 /// The recent reports of the other members. Empty unless this node is the leader.
 #[derive(Debug, Default)]
@@ -41,6 +50,8 @@ pub(crate) struct ClusterCapacity {
     data_bytes_max: AtomicU64,
     memory_bytes_max: AtomicU64,
     is_any_disk_low: AtomicBool,
+    /// The revision at which a majority was first seen to be low, or `u64::MAX`.
+    low_since_revision: AtomicU64,
 }
 
 impl CapacityV1 {
@@ -65,18 +76,23 @@ impl ClusterCapacity {
             data_bytes_max: AtomicU64::new(own_data_bytes_max),
             memory_bytes_max: AtomicU64::new(own_memory_bytes_max),
             is_any_disk_low: AtomicBool::new(false),
+            low_since_revision: AtomicU64::new(u64::MAX),
         }
     }
 
     /// Replaces the reports.
     pub(crate) fn update(&self, reports: Reports) {
-        let quotas = self.ranked(&reports, self.own_data_bytes_max, |it| it.data_bytes_max);
+        let quotas = self.ranked(&reports, self.own_data_bytes_max, |_, it| it.data_bytes_max);
         let quota = quorum_value(quotas).unwrap_or(self.own_data_bytes_max);
         let is_any_disk_low = reports.members.values().any(|it| it.disk().is_low());
         let voters = reports.voter_sets.iter().flatten();
         let memory_quotas = voters.filter_map(|id| Some(reports.members.get(id)?.memory_bytes_max));
         let memory_quota = memory_quotas.fold(self.own_memory_bytes_max, u64::min);
         self.memory_bytes_max.store(memory_quota, Ordering::Relaxed);
+        if reports.members.is_empty() && reports.voter_sets.iter().any(|voters| voters.len() > 1) {
+            // Another leader may see the disks recover.
+            self.low_since_revision.store(u64::MAX, Ordering::Relaxed);
+        }
         self.reports.store(Arc::new(reports));
         self.data_bytes_max.store(quota, Ordering::Relaxed);
         self.is_any_disk_low.store(is_any_disk_low, Ordering::Relaxed);
@@ -103,16 +119,26 @@ impl ClusterCapacity {
         if !own.is_low() && !self.is_any_disk_low.load(Ordering::Relaxed) {
             return None;
         }
-        let disks = self.ranked(&self.reports.load(), own, CapacityV1::disk);
+        let disks = self.ranked(&self.reports.load(), own, |_, report| report.disk());
         Some(quorum_value(disks).unwrap_or(own)).filter(|disk| disk.is_low())
     }
 
-    /// Returns the limit of the history in bytes, if a majority of the voters is known to be short
-    /// of disk space.
-    pub(crate) fn low_disk_history_bytes_max(&self) -> Option<u64> {
-        let disk = self.majority_disk()?;
-        let bytes_max = HISTORY_BYTES_MIN.max(disk.free_bytes / HISTORY_FREE_SPACE_DIVISOR);
-        disk.is_low().then_some(bytes_max)
+    /// Returns how much `history`, whose last revision is `current`, has grown, if a majority of the
+    /// voters is known to be short of disk space. The first such call starts the count.
+    pub(crate) fn low_disk_growth(&self, history: &History, current: u64) -> Option<HistoryGrowth> {
+        let Some(disk) = self.majority_disk().filter(|disk| disk.is_low()) else {
+            self.low_since_revision.store(u64::MAX, Ordering::Relaxed);
+            return None;
+        };
+        let since = self.low_since_revision.fetch_min(current, Ordering::Relaxed).min(current);
+        let log = &history.log;
+        let new_bytes = log.end() - log.seek(since + 1, 1);
+        // Earlier changes count too if they wait for space.
+        let waiting_bytes = log.buffered_bytes().saturating_sub(SMALL_CHECKPOINT_BYTES_MAX);
+        Some(HistoryGrowth {
+            bytes: new_bytes.max(waiting_bytes).min(history.bytes()),
+            bytes_max: GROWTH_BYTES_MIN.max(disk.free_bytes / GROWTH_FREE_SPACE_DIVISOR),
+        })
     }
 
     /// Returns the free space above `storage.disk_free_min` that a majority of the voters is known
@@ -122,9 +148,19 @@ impl ClusterCapacity {
     }
 
     fn majority_disk(&self) -> Option<DiskSpace> {
-        let disks = self.ranked(&self.reports.load(), self.disk.space(), CapacityV1::disk);
-        let of_majority = |(disks, majority): (Vec<_>, usize)| disks.get(majority - 1).copied();
-        disks.into_iter().filter_map(of_majority).min()
+        self.majority_value(self.disk.space(), |_, report| report.disk())
+    }
+
+    /// Returns the lowest value that a majority of the voters is known not to exceed. `value` returns
+    /// that of another member, from its ID and its report.
+    pub(crate) fn majority_value<T: Ord + Copy>(
+        &self,
+        own: T,
+        value: impl Fn(u64, &CapacityV1) -> T,
+    ) -> Option<T> {
+        let sets = self.ranked(&self.reports.load(), own, value);
+        let of_majority = |(values, majority): (Vec<_>, usize)| values.get(majority - 1).copied();
+        sets.into_iter().filter_map(of_majority).min()
     }
 
     /// Returns the highest last log index among the members that need a snapshot beyond it.
@@ -140,10 +176,10 @@ impl ClusterCapacity {
         &self,
         reports: &Reports,
         own: T,
-        value: impl Fn(&CapacityV1) -> T,
+        value: impl Fn(u64, &CapacityV1) -> T,
     ) -> Vec<(Vec<T>, usize)> {
         let value_of = |id: &u64| {
-            if *id == self.own_id { Some(own) } else { reports.members.get(id).map(&value) }
+            if *id == self.own_id { Some(own) } else { Some(value(*id, reports.members.get(id)?)) }
         };
         let rank = |voters: &Vec<u64>| {
             let mut values: Vec<T> = voters.iter().filter_map(value_of).collect();
@@ -201,7 +237,7 @@ mod tests {
         let check = |is_low, voters, free: &[(u64, u64)]| {
             let reports: Vec<_> = free.iter().map(|&(id, free)| (id, free, 100)).collect();
             let capacity = capacity(is_low, voters, &reports);
-            let is_history_limited = capacity.low_disk_history_bytes_max().is_some();
+            let is_history_limited = capacity.low_disk_growth(&History::default(), 0).is_some();
             (capacity.quorum_shortage().is_some(), is_history_limited)
         };
         assert_eq!(check(true, three, &[(2, 100), (3, 100)]), (false, false));

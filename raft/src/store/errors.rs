@@ -238,9 +238,15 @@ pub enum ReadError {
         /// The current revision.
         newest: u64,
     },
-    /// Neither this node nor another member could read a value or a part of the history.
+    /// Neither this node nor another member could read a value.
     #[error("{0}. {UNREADABLE_REMEDY}")]
     Io(String),
+    /// This node could not read a part of the history, for this reason. Another member may have it.
+    #[error(
+        "this node cannot read that part of the history: {0}. Try another node. `hearth status` shows \
+         the members whose history is damaged"
+    )]
+    History(String),
     /// This node's data is known to be wrong.
     #[error("this node is out of service: {0}")]
     Quarantined(Divergence),

@@ -302,6 +302,7 @@ mod tests {
     use hearthdb_state::command::key::KeyRange;
 
     use super::*;
+    use crate::store::maintenance::history_size::HistorySpaceV1;
     use crate::testing::golden;
 
     #[test]
@@ -317,6 +318,8 @@ mod tests {
         };
         let unreadable = ReplicaRequestV1::Unreadable { records: vec![(key(), 1)], revision };
         let report = RepairReport { repairs: 1, lost_values: 2 };
+        let space =
+            HistorySpaceV1 { free_bytes: 1, free_min: 2, reclaimable_bytes: 3, stuck_bytes: 4 };
         let written = [
             ("value", codec::encode("", &value)),
             ("record", codec::encode("", &record)),
@@ -324,6 +327,8 @@ mod tests {
             ("unreadable", codec::encode("", &unreadable)),
             ("response", codec::encode("", &Some(Bytes::from("v")))),
             ("report", codec::encode("", &report)),
+            ("history damage", codec::encode("", &Some(revision))),
+            ("history space", codec::encode("", &space)),
         ];
         let written = written.map(|(name, bytes)| (name.to_owned(), bytes.unwrap()));
         golden::check(golden::REPLICA, "", &written);

@@ -1,18 +1,24 @@
 //! The receiving end of a [snapshot transfer](crate::consensus::snapshot_sender), used both by a
-//! running follower and by a starting node that replaces its checkpoint.
+//! follower that is behind and by a node that replaces its damaged checkpoint.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_state::codec;
 use hearthdb_state::threads::blocking::blocking;
-use hearthdb_storage::checkpoint::incoming::{FileMismatch, IncomingSnapshot, PendingSync};
+use hearthdb_state::types::id_codec::VoteV1;
+use hearthdb_storage::checkpoint::Checkpoints;
+use hearthdb_storage::checkpoint::incoming::{
+    FileMismatch, IncomingSnapshot, PendingSync, ReceivedSnapshot,
+};
 use tokio::sync::mpsc;
 
-use crate::consensus::snapshot_sender::SNAPSHOT_CHUNK_BYTES;
-use crate::transport::frame::{self, FrameReader, invalid_data};
+use crate::consensus::snapshot_sender::{SNAPSHOT_CHUNK_BYTES, with_keepalives};
+use crate::transport::frame::{self, FrameReader, READ_TIMEOUT, invalid_data};
+use crate::transport::handshake::client::Connection;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 
@@ -24,6 +30,62 @@ const QUEUED_SYNCS_MAX: usize = 4;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type Reader = FrameReader<PeerReader>;
+
+/// Requests a member's checkpoint that includes the log index `index_min`. Returns the member's vote,
+/// and [`receive_checkpoint`] must follow.
+pub(super) async fn request_checkpoint(
+    connection: &mut Connection,
+    index_min: u64,
+) -> io::Result<VoteV1> {
+    connection.reader.set_read_timeout(READ_TIMEOUT);
+    let request = frame::encode("request", 0, &RequestV1::FetchCheckpoint { index_min })?;
+    connection.writer.write_all(&request).await?;
+    match codec::decode("response", &next_body(connection).await?)? {
+        ResponseV1::CurrentVote(vote) => Ok(vote),
+        ResponseV1::Failed(reason) => Err(io::Error::other(reason)),
+        other => Err(invalid_data(format!("unexpected response: {other:?}"))),
+    }
+}
+
+/// Receives and loads a checkpoint in `checkpoints`, and passes it to `finish` on a blocking thread.
+/// Tells the sender, whose vote is `vote`, the outcome.
+pub(super) async fn receive_checkpoint<T: Send + 'static>(
+    connection: &mut Connection,
+    vote: VoteV1,
+    checkpoints: &Arc<Checkpoints>,
+    finish: impl FnOnce(ReceivedSnapshot) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let receive = async {
+        // The manifest repeats everything in `SnapshotBegin` that matters here.
+        next_body(connection).await?;
+        let Connection { reader, writer, .. } = connection;
+        let manifest = read_manifest(reader).await?;
+        let receiver = Arc::clone(checkpoints);
+        let begin = blocking(move || receiver.begin_receiving(&manifest));
+        let incoming = with_keepalives(writer, begin).await??;
+        respond(writer, &ResponseV1::SnapshotOffsets(incoming.offsets().to_vec())).await?;
+        with_keepalives(writer, async {
+            let never = pin!(std::future::pending());
+            let incoming = receive_chunks(reader, incoming, never, |_| {}).await?;
+            let receiver = Arc::clone(checkpoints);
+            blocking(move || finish(receiver.load_received(incoming)?)).await?
+        })
+        .await
+    };
+    let received = receive.await;
+    let response = match &received {
+        Ok(_) => ResponseV1::Snapshot { vote },
+        Err(error) => error_response(error),
+    };
+    // The outcome does not depend on whether the sender learns it.
+    drop(respond_and_close(&mut connection.reader, &mut connection.writer, &response).await);
+    received
+}
+
+pub(super) async fn next_body(connection: &mut Connection) -> io::Result<Bytes> {
+    let frame = connection.reader.next_frame().await?;
+    Ok(frame.ok_or(io::ErrorKind::UnexpectedEof)?.body)
+}
 
 pub(super) async fn read_manifest(reader: &mut Reader) -> io::Result<Bytes> {
     let frame = reader.next_frame().await?.ok_or_else(truncated_error)?;

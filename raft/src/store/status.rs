@@ -49,6 +49,8 @@ pub struct MemberStatus {
     pub clock_skew_ms: Option<i64>,
     /// The damage to the member's files, or `None` if it did not report that.
     pub repairs: Option<RepairReport>,
+    /// The revision up to which the member reports its history as damaged, if it does.
+    pub damaged_history_revision: Option<u64>,
     /// The paths at which the member keeps its data from before a rejoin or recovery.
     pub aside_directories: Vec<String>,
     /// The name and version of the member's application, if it reported them.

@@ -69,6 +69,7 @@ def verdicts(cluster, node, page):
         ([{}, low, low], "warn", "Writes are rejected"),
         ([{}, {"state": "quarantined"}, {}], "warn", f"{but} n1 is quarantined."),
         ([{"lost_values": 2}, {}, {}], "warn", f"{but} n0 has 2 lost values."),
+        ([{"damaged_history_revision": 7}, {}, {}], "warn", f"{but} n0 has a damaged history."),
         ([down, {}, {}], "bad", "The cluster has no leader."),
         ([{}, down, down], "bad", "The quorum is lost: 1 of 3 voters is reachable, and 2 are"),
         ([{}, {"term": 6}, {"term": 6}], "bad", "The cluster has no leader."),

@@ -106,7 +106,7 @@ async fn writes_match_transcript() {
         ("kv delete k", deleted()),
         ("kv delete k -o json", deleted()),
         ("kv delete k", rejection(404, "key_not_found")),
-        ("kv compact 7", json(r#"{"oldest_revision":8}"#)),
+        ("kv compact 7 --yes", json(r#"{"oldest_revision":8}"#)),
         ("kv txn DIR/txn", json(applied)),
         ("kv txn DIR/txn -o json", json(applied)),
         ("kv txn DIR/txn", json(r#"{"succeeded":false,"revision":4,"results":[]}"#)),

@@ -1,5 +1,7 @@
 //! A shortage on a minority of the nodes stops no writes. See also `full_disk.rs`.
 
+use std::time::Duration;
+
 use std::process::Command;
 
 use futures_util::future::join_all;
@@ -42,7 +44,7 @@ pub(crate) async fn wait_rejected(client: &Client, value: &str, limit: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
+async fn low_disks_stop_writes_only_on_a_majority_and_keep_a_small_history() {
     let mut cluster = start_cluster(Options::default()).await;
     let client = cluster.client(2);
     put_eventually(&client, "k", "old").await;
@@ -50,7 +52,7 @@ async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
     put_eventually(&client, "k", "new").await;
 
     restart_with(&mut cluster, 0, LOW_DISK_FLAG);
-    // Each round takes a second, so that a shortened retention would have passed.
+    // Each round takes a second, so that the leader has checked the limits of the history.
     for round in 0..3 {
         make_leader(&cluster, 0).await;
         put_eventually(&client, &format!("round{round}"), "v").await;
@@ -61,14 +63,13 @@ async fn low_disks_stop_writes_and_discard_history_only_on_a_majority() {
     restart_with(&mut cluster, 1, LOW_DISK_FLAG);
     client.wait_metric("hearth_raft_is_leader", |is_leader| is_leader == 1).await;
     wait_rejected(&client, "v", "storage.disk_free_min").await;
-    wait_until("the history is compacted", async || {
-        client.get(&old).await.unwrap().has_code("compacted")
-    })
-    .await;
     wait_until("a prefix delete succeeds", async || {
         client.status("DELETE /v1/kv?prefix=round").await == 200
     })
     .await;
+    // The leader checks the limits twice a second. No compaction would end this shortage.
+    tokio::time::sleep(Duration::from_millis(1500)).await;
+    assert_eq!(client.get(&old).await.unwrap().text(), "old");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

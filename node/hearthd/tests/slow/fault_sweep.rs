@@ -1,10 +1,15 @@
-//! A sample of the fault sweep. `chaos fault-sweep` runs all cases.
+//! A sample of the sweep over failing system calls, whose cases `chaos fault-sweep` runs in full, and
+//! the sweep over the parts of a value file.
+
+use std::fs;
 
 use clap::ValueEnum;
 use futures_util::StreamExt;
 use hearthdb_testkit::fault_sweep::{Outcome, Stage, Sweep};
 use hearthdb_testkit::seed;
 use rand::seq::IteratorRandom;
+
+use crate::damaged_history::EvictedHistory;
 
 /// In the first two, 0.2.0 lost data. In the second, sled opened the base itself. The third leaves
 /// a vote without the first entry.
@@ -39,4 +44,47 @@ async fn failed_file_system_calls_lose_no_write() {
         }
     }
     assert!(injected >= results.len() / 4, "{results:?}");
+}
+
+/// Flips a bit of the first occurrence of `text`.
+fn flip(mut bytes: Vec<u8>, text: &str) -> Vec<u8> {
+    let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes()).unwrap();
+    bytes[offset] ^= 1;
+    bytes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damage_to_any_part_of_an_evicted_file_loses_no_revision() {
+    /// Returns the damaged contents of a file, or `None` to remove it.
+    type Damage = fn(Vec<u8>) -> Option<Vec<u8>>;
+    let parts: [(&str, Damage); 9] = [
+        ("header", |bytes| Some(flip(bytes, "HEARTHV"))),
+        ("first change", |bytes| Some(flip(bytes, "users/ann"))),
+        ("value", |bytes| Some(flip(bytes, "<ann>"))),
+        ("deletion", |bytes| Some(flip(bytes, "users/gone"))),
+        ("last change", |bytes| Some(flip(bytes, "users/last"))),
+        // The second occurrence of the deleted key is in the index.
+        ("index", |bytes| Some(flip(flip(flip(bytes, "users/gone"), "users/gone"), "tsers/gone"))),
+        ("changes and index", |bytes| Some(vec![0; bytes.len()])),
+        ("second half", |bytes| Some(bytes[..bytes.len() / 2].to_vec())),
+        ("whole file", |_| None),
+    ];
+    let mut history = EvictedHistory::start().await;
+    for (part, damage) in parts {
+        let follower = (history.cluster.leader().await.unwrap() + 1) % 3;
+        let file = history.file(follower);
+        println!("damaging the {part} of {}", file.display());
+        let client = history.cluster.client(follower);
+        let repairs = client.metric("hearth_storage_repairs_total").await.unwrap();
+        match damage(fs::read(&file).unwrap()) {
+            Some(bytes) => fs::write(&file, bytes).unwrap(),
+            None => fs::remove_file(&file).unwrap(),
+        }
+        history.make_leader(follower).await;
+        history.count_failed_reads(follower).await;
+        history.wait_repaired(follower, repairs, &file).await;
+        for node in 0..3 {
+            history.assert_intact(node).await;
+        }
+    }
 }

@@ -152,6 +152,51 @@ async fn deleting_large_values_frees_full_disk() {
     client.assert_value("k0", &value(0)).await;
 }
 
+/// Another process takes more and more of the disk, while the history is held.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn compaction_takes_only_the_history_that_the_disk_cannot_keep() {
+    const FREE_MIN: u64 = 128 * MIB;
+    let flags = [
+        "--storage-disk-free-min=128MiB",
+        // This only replaces the default's minimum of 1 GiB.
+        "--history-bytes-max=4MiB",
+        "--storage-checkpoint-interval=1s",
+        "--storage-checkpoint-bytes=4MiB",
+        "--raft-log-keep-bytes=0",
+    ];
+    let cluster = start_on_volumes(1, 512, &flags).await;
+    let client = cluster.client(0);
+    client.send_ok("PUT /v1/compact/hold", "").await;
+    for _ in 0..60 {
+        put_megabytes(&client, 0..1, "a").await;
+    }
+    cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
+    let volume = cluster.node(0).volume.as_ref().unwrap();
+    // Returns the size of the history once the leader has had several chances to compact it again.
+    let settle = async |free_bytes: u64, bytes_max: u64| {
+        volume.fill_leaving(free_bytes).unwrap();
+        client.wait_metric("hearth_history_bytes", |bytes| bytes <= bytes_max).await;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        client.metric("hearth_history_bytes").await.unwrap()
+    };
+    let all = client.metric("hearth_history_bytes").await.unwrap();
+    assert_eq!(settle(32 * MIB, all).await, all, "no compaction ends this shortage");
+    assert_eq!(client.metric("hearth_history_held_compactions_total").await.unwrap(), 0);
+
+    // The history may take three quarters of the space, and a compaction leaves 7/8 of that.
+    let limit = (all + 4 * MIB) / 4 * 3;
+    volume.remove_filler().unwrap();
+    let rest = settle(FREE_MIN + 4 * MIB, limit).await;
+    assert!(rest > limit / 4 * 3, "{rest} bytes remain under a limit of {limit}");
+
+    let limit = (rest - 4 * MIB) / 4 * 3;
+    let last = settle(FREE_MIN - 4 * MIB, rest - MIB).await;
+    assert!(last > limit / 2, "{last} bytes remain under a limit of {limit}");
+    put_until_acknowledged(&client, "new", "v", WAIT_TIMEOUT).await.unwrap();
+    assert!(client.metric("hearth_history_held_compactions_total").await.unwrap() >= 2);
+}
+
 /// When even the ballast is used up, log appends block. The node stops leading, and recovers
 /// automatically once space is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -19,6 +19,7 @@ mod cluster_identity;
 mod coordination;
 mod corrupt_checkpoint;
 mod credentials;
+mod damaged_history;
 mod diagnostics;
 mod disaster;
 mod discovery;

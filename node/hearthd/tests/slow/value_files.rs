@@ -43,7 +43,7 @@ pub(crate) fn value_of(key: &str) -> String {
 }
 
 /// Returns the value file of `node` that contains `text`, and the offset of the text.
-fn find(node: &Node, text: &str) -> Option<(PathBuf, u64)> {
+pub(crate) fn find(node: &Node, text: &str) -> Option<(PathBuf, u64)> {
     let mut files = value_files(&node.data_dir).unwrap().into_keys();
     files.find_map(|path| {
         // The file may have been replaced meanwhile.
@@ -228,7 +228,7 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
         }
         // The record of the deletion is gone, but the key must not seem to have been absent.
         let line = format!("GET /v1/kv/deleted?revision={past}");
-        assert_error(&admin.send(&line, &[], "").await, 410, "compacted");
+        assert_error(&admin.send(&line, &[], "").await, 503, "read_failed");
     }
     cluster.kill_all().unwrap();
     cluster.restart_all().await.unwrap();

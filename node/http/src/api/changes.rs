@@ -120,7 +120,7 @@ async fn start_scan(
     let after = after.map_err(|reason: String| invalid_parameter(format!("after: {reason}")))?;
     let until = params.number("until", 1, u64::MAX)?;
     let (view, headers) = read_view(caller, Consistency::Linearizable, None).await?;
-    let after = after.unwrap_or(EventId::end_of(view.oldest_readable_revision()));
+    let after = after.unwrap_or(EventId::end_of(view.compacted_revision()));
     Ok((ChangeScan { range, after, until: until.unwrap_or(view.revision()) }, view, headers))
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct HoldQuery {
 /// Hold the history
 ///
 /// Suspends the compaction by age, and lets the history grow to three quarters of the disk space that
-/// is free or holds history. It replaces an earlier hold. A low disk and a client can still compact.
+/// is free or holds history. It replaces an earlier hold. A lack of space and a client can still compact.
 #[cfg_attr(test, utoipa::path(
     put, path = "/v1/compact/hold", tag = "keys", operation_id = "kv_hold_history",
     params(HoldQuery),

@@ -17,6 +17,9 @@ use crate::openapi::errors;
 
 errors!(HealthErrors: InvalidParameter);
 
+const HISTORY_WARNING: &str =
+    "[!]history failed: this node cannot read some past changes. See `hearth status`\n";
+
 #[cfg(test)]
 #[derive(utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -75,13 +78,14 @@ pub(crate) async fn live(
             false => is_known.then_some([(HEARTH_USERS, "disabled")]),
         }
     });
-    Ok((build, users, health_response(is_verbose, &[("process", Ok(()))])).into_response())
+    Ok((build, users, health_response(is_verbose, &[("process", Ok(()))], "")).into_response())
 }
 
 /// Check readiness
 ///
 /// Checks whether this node can serve store requests, and lists the failing checks. With `verbose`,
-/// every check has a line: `[+]name ok` or `[-]name failed: reason`.
+/// every check has a line: `[+]name ok` or `[-]name failed: reason`. A line that begins with `[!]`
+/// is a warning, which does not affect the status.
 #[cfg_attr(test, utoipa::path(
     get, path = "/readyz", tag = "health", operation_id = "readyz",
     params(ReportQuery, ExcludeQuery),
@@ -114,7 +118,9 @@ pub async fn ready(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Respo
     let mut checks = ready_checks(&node).await;
     checks.extend(application_check(&node));
     checks.retain(|(name, _)| !excluded.contains(name));
-    Ok(health_response(is_verbose, &checks))
+    // If no member has a change, all are damaged, and they must still serve the current data.
+    let is_damaged = node.store.get().is_some_and(|store| store.is_history_damaged());
+    Ok(health_response(is_verbose, &checks, if is_damaged { HISTORY_WARNING } else { "" }))
 }
 
 fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
@@ -160,10 +166,13 @@ pub async fn leader(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Resp
     Ok((status, format!("{name}\n")).into_response())
 }
 
-fn health_response(is_verbose: bool, checks: &[Check]) -> Response {
+fn health_response(is_verbose: bool, checks: &[Check], warning: &str) -> Response {
     let failing = checks.iter().any(|(_, result)| result.is_err());
     let reported = checks.iter().filter(|(_, result)| is_verbose || result.is_err());
     let mut text: String = reported.map(format_check).collect();
+    if is_verbose {
+        text.push_str(warning);
+    }
     if failing {
         return (StatusCode::SERVICE_UNAVAILABLE, text).into_response();
     }

@@ -60,7 +60,7 @@ pub(crate) async fn of_key(caller: Caller, uri: Uri) -> Result<Response, Problem
     caller.pace(Cost(limit)).await?;
     let _permit = caller.admit(Work::Scan).await?;
     let (view, headers) = read_view(&caller, Consistency::Linearizable, None).await?;
-    let (revision, oldest_revision) = (view.revision(), view.oldest_readable_revision().max(1));
+    let (revision, oldest_revision) = (view.revision(), view.compacted_revision().max(1));
     let clock = store.history_clock(&view);
     let changes = store.key_history(view, key, before, limit + 1).await?;
     let clock = clock.as_ref();
@@ -119,7 +119,7 @@ pub(crate) async fn of_range(caller: Caller, uri: Uri) -> Result<Response, Probl
 pub(super) fn status(store: &RaftStore, state: &State) -> HistoryStatus {
     let clock = store.history_clock(state);
     HistoryStatus {
-        oldest_revision: state.oldest_readable_revision().max(1),
+        oldest_revision: state.compacted_revision().max(1),
         oldest_time: clock.and_then(|clock| clock.oldest_time(state)).map(format_time),
         shortfall_ms: Some(store.history_shortfall_ms(state)).filter(|ms| *ms > 0),
         hold_ms: state.history_hold_ms(store.now_ms()),

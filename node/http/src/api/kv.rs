@@ -216,7 +216,7 @@ async fn past_record(
         Ok::<_, Problem>(page.records.pop().map(|(_, record)| record))
     };
     // The history of a key ends with a put that may precede the oldest revision.
-    let oldest = view.oldest_readable_revision();
+    let oldest = view.compacted_revision();
     if revision < oldest
         && let Some(record) = read(oldest).await?.filter(|record| record.revision <= revision)
     {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use hearthdb_raft::{HistoryClock, State};
+use hearthdb_raft::{HistoryClock, ReadError, State};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, parse_digits};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
@@ -40,7 +40,10 @@ pub(crate) async fn revision_at(
         )));
     }
     clock.revision_at(&view, time).ok_or_else(|| {
-        let (oldest, newest) = (view.oldest_readable_revision(), view.revision());
+        if view.history.has_lost_changes() {
+            return ReadError::History(format!("it has lost the changes around {at}")).into();
+        }
+        let (oldest, newest) = (view.compacted_revision(), view.revision());
         let detail = format!(
             "at: the history has no revision for {at}. Use a revision from {oldest} to {newest}, \
              a time from {}, or a backup. Revision {oldest} may reach further back than that time",

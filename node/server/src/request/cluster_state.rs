@@ -17,6 +17,7 @@ enum Fault {
     Quarantined(u64),
     DiskLow(u64),
     LostValues(u64),
+    DamagedHistory(u64),
 }
 
 /// The faults of the latest observation, and the time at which they last changed.
@@ -61,6 +62,7 @@ fn list_faults(status: &ClusterStatus, disk_free_min: u64) -> Vec<Fault> {
         faults.extend((report.state == "quarantined").then_some(Fault::Quarantined(id)));
         faults.extend((report.disk_free_bytes < disk_free_min).then_some(Fault::DiskLow(id)));
         faults.extend(has_lost_values.then_some(Fault::LostValues(id)));
+        faults.extend(member.damaged_history_revision.map(|_| Fault::DamagedHistory(id)));
     }
     faults
 }

@@ -295,7 +295,7 @@ impl From<ReadError> for Problem {
             ReadError::Quarantined(_) => Code::StateDamaged,
             ReadError::Compacted { .. } => Code::Compacted,
             ReadError::FutureRevision { .. } => Code::FutureRevision,
-            ReadError::Io(_) => Code::ReadFailed,
+            ReadError::Io(_) | ReadError::History(_) => Code::ReadFailed,
         };
         let problem = Self::new(code, error.to_string());
         match error {

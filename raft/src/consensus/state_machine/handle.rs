@@ -32,7 +32,7 @@ use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::hash_check::HashChecks;
 use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -83,6 +83,17 @@ struct Shared {
     hash_checks: HashChecks,
     quarantine: Quarantine,
     activity: Arc<Activity>,
+    apply_turn: Arc<tokio::sync::Mutex<ApplyTurn>>,
+    /// Has a receiver while checkpoints are [suspended](StateHandle::suspend_checkpoints).
+    suspensions: watch::Sender<()>,
+}
+
+/// The exclusive right to apply entries to the state, to freeze it or to replace it with a checkpoint.
+/// Unlike the lock of the state, it is held during I/O.
+#[derive(Default)]
+pub(crate) struct ApplyTurn {
+    /// The log index at which the state was last frozen for a checkpoint.
+    pub(crate) frozen_index: u64,
 }
 
 /// The locked state. A panic marks it as failed, because the mutex has no poisoning.
@@ -148,6 +159,20 @@ impl StateHandle {
     /// Returns the counter that tells background work whether it competes with requests.
     pub(crate) fn activity(&self) -> &Arc<Activity> {
         &self.0.activity
+    }
+
+    /// Waits for the [`ApplyTurn`].
+    pub(crate) async fn apply_turn(&self) -> OwnedMutexGuard<ApplyTurn> {
+        Arc::clone(&self.0.apply_turn).lock_owned().await
+    }
+
+    /// Postpones the scheduled checkpoints until the result is dropped.
+    pub(crate) fn suspend_checkpoints(&self) -> impl Sized + use<> {
+        self.0.suspensions.subscribe()
+    }
+
+    pub(crate) fn are_checkpoints_suspended(&self) -> bool {
+        !self.0.suspensions.is_closed()
     }
 
     /// Returns the log index of the last applied entry.
@@ -291,7 +316,9 @@ impl StateHandle {
         let (old, old_view, wakeups) = {
             let mut current = self.lock()?;
             let new = new(&current);
-            self.0.is_confirmed.store(false, Ordering::SeqCst);
+            if new.is_discarded || new.last_applied != current.last_applied {
+                self.0.is_confirmed.store(false, Ordering::SeqCst);
+            }
             let old = std::mem::replace(&mut *current, new);
             // Also take the old view, so that it can be freed once it is unpublished.
             let old_view = self.latest_view();

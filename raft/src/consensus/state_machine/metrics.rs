@@ -16,6 +16,7 @@ pub(crate) struct StateMetrics {
     pub(crate) checkpoint_duration_seconds: Histogram,
     pub(crate) checkpoint_written_unix_seconds: IntGauge,
     pub(crate) expired_keys: IntCounter,
+    pub(crate) held_compactions: IntCounter,
     revision: IntGauge,
     keys: IntGauge,
     age_lists: IntGauge,
@@ -49,6 +50,11 @@ impl StateMetrics {
                 registry,
                 "hearth_store_checkpoint_timestamp_seconds",
                 "Unix time at which the last checkpoint became durable or was loaded.",
+            )?,
+            held_compactions: counter(
+                registry,
+                "hearth_history_held_compactions_total",
+                "Number of compactions that discarded history during a hold.",
             )?,
             expired_keys: counter(
                 registry,
@@ -105,6 +111,7 @@ impl StateMetrics {
 #[derive(Clone)]
 pub(crate) struct HistoryGauges {
     compacted_revision: IntGauge,
+    damaged_revision: IntGauge,
     age_seconds: IntGauge,
     shortfall_seconds: IntGauge,
     clock_offset_seconds: Gauge,
@@ -139,6 +146,11 @@ impl HistoryGauges {
                 registry,
                 "hearth_history_compacted_revision",
                 "The oldest revision that can be read, and that a watch can resume after.",
+            )?,
+            damaged_revision: gauge(
+                registry,
+                "hearth_history_damaged_revision",
+                "The revision up to which some retained changes are unreadable on this node, or 0.",
             )?,
             age_seconds: gauge(
                 registry,
@@ -203,6 +215,7 @@ impl HistoryGauges {
     pub(crate) fn observe(&self, history: &History, age_ms: u64, directory: &ValueDirectory) {
         let files = history.log.files();
         let file_bytes = files.iter().map(|file| file.descriptor().bytes).sum();
+        set(&self.damaged_revision, history.damaged_revision().unwrap_or(0));
         set(&self.compacted_revision, history.compacted_revision);
         set(&self.age_seconds, age_ms / 1000);
         set(&self.bytes, history.bytes());

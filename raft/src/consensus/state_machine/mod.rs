@@ -1,11 +1,13 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
 //! This file applies entries. [`adapter`] implements openraft's traits, [`values`] reads large values
-//! outside the lock, and [`handle`] gives readers access to the state.
+//! outside the lock, and [`handle`] gives readers access to the state. [`substitution`] replaces the
+//! state's files with another member's.
 
 mod adapter;
 mod handle;
 pub(crate) mod metrics;
+pub(crate) mod substitution;
 mod values;
 
 use std::io;
@@ -124,10 +126,19 @@ impl StateMachine {
             {
                 let ((commands, bytes), start) =
                     (entry_size(&entry.entry), state.history.log.end());
+                let compacted_revision = state.compacted_revision();
                 let outcomes =
                     state.try_update(|state| apply_entry(state, entry, &mut self.changes))?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 self.handle.count_applied(commands as u64, bytes);
+                if is_first_apply
+                    && state.compacted_revision() > compacted_revision
+                    && state.history_hold_ms(state.clock_ms).is_some()
+                {
+                    let revision = state.compacted_revision();
+                    tracing::warn!(revision, "the history was compacted although it is held");
+                    self.metrics.held_compactions.inc();
+                }
                 let mut is_hash_check = false;
                 for outcome in outcomes.iter().filter(|_| is_first_apply) {
                     match outcome.reply {

@@ -16,7 +16,7 @@ use hearthdb_state::types::member_change::quorum;
 use crate::store::RaftStore;
 use crate::store::api::read::check_revision;
 use crate::store::errors::ReadError;
-use crate::store::maintenance::history::{HistoryLimits, retains_deletion};
+use crate::store::maintenance::history_size::{HistoryLimits, retains_deletion};
 use crate::store::status::MemberStatus;
 
 /// The error of a translation, because both clocks are truncated to milliseconds.
@@ -53,11 +53,13 @@ impl HistoryClock {
         Some(state.timeline().revision_at(clock_ms.saturating_sub(ROUNDING_MS))?.max(1))
     }
 
-    /// Returns the time at which the history of `state` begins, or `None` before its first command.
+    /// Returns the time at which the history of `state` begins, or `None` before its first command
+    /// and while this node has lost changes.
     pub fn oldest_time(&self, state: &State) -> Option<SystemTime> {
         let clock_ms = state.timeline().oldest_clock_ms();
+        let is_known = clock_ms > 0 && !state.history.has_lost_changes();
         // The result must still be readable after it has been translated back.
-        (clock_ms > 0).then(|| self.time_of(clock_ms + 2 * ROUNDING_MS))
+        is_known.then(|| self.time_of(clock_ms + 2 * ROUNDING_MS))
     }
 }
 
@@ -82,14 +84,14 @@ impl RaftStore {
             .saturating_sub(state.timeline().oldest_clock_ms());
         let shortfall_ms = retention_ms.saturating_sub(age_ms);
         let is_short = state.is_compacted_automatically() && shortfall_ms > SHORTFALL_TOLERANCE_MS;
-        if is_short { shortfall_ms } else { 0 }
+        if is_short && !state.history.has_lost_changes() { shortfall_ms } else { 0 }
     }
 
     /// Runs `read`, which is a method of `scan`, on a blocking thread.
     ///
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `view` does not cover the
-    /// revisions of `scan`, and [`ReadError::Io`] if this node cannot read its history.
+    /// revisions of `scan`, and [`ReadError::History`] if this node cannot read its history.
     pub async fn scan_changes<T: Send + 'static>(
         &self,
         view: View,
@@ -110,7 +112,7 @@ impl RaftStore {
     /// Returns up to `limit` changes of `key` before the revision `before`, newest first.
     ///
     /// # Errors
-    /// [`ReadError::Io`] if this node cannot read its history.
+    /// [`ReadError::History`] if this node cannot read its history.
     pub async fn key_history(
         &self,
         view: View,
@@ -125,7 +127,7 @@ impl RaftStore {
     /// Assumes that the other `members` have this node's settings.
     ///
     /// # Errors
-    /// [`ReadError::Io`] if the scan cannot run.
+    /// [`ReadError::History`] if the scan cannot run.
     pub async fn is_delete_undoable(
         &self,
         view: View,

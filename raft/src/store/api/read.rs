@@ -11,6 +11,7 @@ use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::state::txn_budget::TxnBudget;
+use hearthdb_state::storage_error::is_corruption;
 
 use crate::store::RaftStore;
 use crate::store::errors::ReadError;
@@ -52,7 +53,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// [`ReadError::Compacted`] or [`ReadError::FutureRevision`] if `view` does not cover the
-    /// requested revision, and the errors of [`RaftStore::read_value`].
+    /// requested revision, and [`ReadError::History`] if this node cannot read it.
     pub async fn range(&self, view: View, request: RangeRequest) -> Result<RangePage, ReadError> {
         let is_current = check_revision(&view, request.revision, view.compacted_revision())?;
         let is_quick =
@@ -93,7 +94,7 @@ impl RaftStore {
         }
         // Any failure that the smaller budget did not cause occurs again.
         let read = move || view.read_txn(&txn, TxnBudget::new(bytes_max));
-        self.scan(false, read).await
+        self.scans.run(read).await.map_err(read_error)
     }
 
     /// Returns a hash of all keys and their values at `revision`, by default that of `view`. It is
@@ -103,14 +104,22 @@ impl RaftStore {
         self.scan(false, move || range::hash_keys(&view, revision.unwrap_or(view.revision()))).await
     }
 
-    /// Runs `read` on a blocking thread, unless it is quick.
+    /// Runs `read`, which may need the history, on a blocking thread, unless it is quick.
     pub(super) async fn scan<T: Send + 'static>(
         &self,
         is_quick: bool,
         read: impl FnOnce() -> io::Result<T> + Send + 'static,
     ) -> Result<T, ReadError> {
         let result = if is_quick { read() } else { self.scans.run(read).await };
-        result.map_err(read_error)
+        result.map_err(|error| {
+            // The node has logged the path, which clients must not see.
+            let is_corrupt = is_corruption(&error);
+            ReadError::History(if is_corrupt {
+                "its copy is damaged".into()
+            } else {
+                error.to_string()
+            })
+        })
     }
 }
 
@@ -126,8 +135,6 @@ pub(super) fn check_revision(
     oldest: u64,
 ) -> Result<bool, ReadError> {
     let newest = view.revision();
-    // The leader compacts lost history, but only if it has lost some itself.
-    let oldest = revision.map_or(oldest, |_| oldest.max(view.history.log.lost_revision()));
     match revision.unwrap_or(newest) {
         requested if requested < oldest => Err(ReadError::Compacted { requested, oldest, newest }),
         requested if requested > newest => {

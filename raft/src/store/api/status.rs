@@ -17,6 +17,7 @@ use openraft::{Instant as _, ServerState};
 use crate::membership::join::has_taken_over;
 use crate::store::leader_router::Leadership;
 use crate::store::maintenance::wall_time;
+use crate::store::repair::history;
 use crate::store::status::{ClusterStatus, MemberStatus, NodeStatus};
 use crate::store::{RaftStore, replicas};
 
@@ -82,21 +83,25 @@ impl RaftStore {
         metrics: &RaftMetrics<TypeConfig>,
     ) -> MemberStatus {
         let is_local = id == self.identity.node_id;
-        let (report, repairs, aside_directories, application, clock_offset_ms) = if is_local {
+        let (report, repairs, damage, aside_directories, application, clock_offset_ms) = if is_local
+        {
             let repairs = self.repair_metrics.report();
             (
                 Ok(self.reporter.report().into()),
                 Some(repairs),
+                history::damaged_revision(&self.state),
                 self.reporter.aside_directories(),
                 self.reporter.application(),
                 self.clock.wall_offset_ms(),
             )
         } else {
             let repairs = replicas::fetch_report(&self.router.peers, id, member);
+            let damage = history::fetch_damage(&self.router, id, member);
             let aside = self.router.fetch_aside_directories(id, member);
             let application = self.router.fetch_application(id, member);
             let offset = wall_time::fetch_offset(&self.router, id, member);
-            tokio::join!(self.router.fetch_report(id, member), repairs, aside, application, offset)
+            let report = self.router.fetch_report(id, member);
+            tokio::join!(report, repairs, damage, aside, application, offset)
         };
         let last_contact = metrics
             .heartbeat
@@ -113,6 +118,7 @@ impl RaftStore {
             feature_level_max,
             report,
             repairs,
+            damaged_history_revision: damage,
             aside_directories,
             application: application.map(|it| (it.name, it.version)),
             last_contact,
@@ -123,6 +129,11 @@ impl RaftStore {
     /// Returns only the members from [`RaftStore::cluster_status`].
     pub async fn members(&self) -> Vec<MemberStatus> {
         self.cluster_status().await.members
+    }
+
+    /// Returns whether some retained changes are known to be unreadable on this node.
+    pub fn is_history_damaged(&self) -> bool {
+        history::damaged_revision(&self.state).is_some()
     }
 
     /// Returns the free space in bytes on the data directory's disk.

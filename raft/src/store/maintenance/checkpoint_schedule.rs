@@ -46,7 +46,7 @@ pub(crate) async fn run(
         checkpoints.set_disk_low(is_disk_low);
         // While a snapshot is being received, nothing is applied and the checkpoint is about to be
         // replaced. A lost sender is detected within seconds by the read timeout.
-        if checkpoints.is_receiving() || state.is_discarded() {
+        if checkpoints.is_receiving() || state.is_discarded() || state.are_checkpoints_suspended() {
             continue;
         }
         let durable = checkpoints.last_position();
@@ -54,10 +54,11 @@ pub(crate) async fn run(
             commands: options.checkpoint_commands,
             // Until a checkpoint, compacted history stays on disk and deleted keys stay in memory,
             // so scale checkpoints with both limits.
-            bytes: (options.history_bytes_max.unwrap_or(super::history::DEFAULT_BYTES_MIN) / 4)
-                .min(options.memory_bytes_max / 4)
-                .max(HISTORY_CHECKPOINT_BYTES_MIN)
-                .min(options.checkpoint_bytes),
+            bytes: (options.history_bytes_max.unwrap_or(super::history_size::DEFAULT_BYTES_MIN)
+                / 4)
+            .min(options.memory_bytes_max / 4)
+            .max(HISTORY_CHECKPOINT_BYTES_MIN)
+            .min(options.checkpoint_bytes),
             interval: options.checkpoint_interval,
         };
         let space_bytes = disk.free_bytes().max(options.disk_free_min);

@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_state::command::Command;
-use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::deletion_summary::DeletionSummaryV1;
-use hearthdb_state::state::history::{History, deletion_log_bytes};
 use hearthdb_state::sys::is_disk_full_error;
 use hearthdb_state::threads::background::{Priority, run_with_priority};
 use hearthdb_state::threads::blocking::blocking;
@@ -26,10 +24,8 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
-use crate::consensus::capacity::ClusterCapacity;
-use crate::consensus::proposer::Proposer;
 use crate::consensus::state_machine::StateHandle;
-use crate::store::leader_router::Leadership;
+use crate::store::maintenance::history_size::SizeLimiter;
 
 /// Interval between checks for work.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,75 +33,44 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const COMPACTIONS_PER_RETENTION: u32 = 10;
 /// Maximum time after a start without compaction by age. Nodes that restart daily must compact too.
 const STARTUP_GRACE_MAX: Duration = Duration::from_secs(60 * 60);
-/// Minimum retention within which a person can undo a delete.
-const UNDO_RETENTION_MIN: Duration = Duration::from_secs(60);
-/// Retention while a majority is short of disk space, so that deleting data frees space.
-const LOW_DISK_RETENTION: Duration = Duration::from_secs(2);
 /// Pause before a collection that could not finish is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
-/// Lower bound of the default limit on the size of the history.
-pub(crate) const DEFAULT_BYTES_MIN: u64 = 1 << 30;
 /// Number of tombstones removed per acquisition of the state lock, which takes about 1 ms.
 const TOMBSTONES_PER_LOCK: usize = 2048;
-
-/// The configured limits of the history. Exceeding either causes a compaction.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct HistoryLimits {
-    pub(crate) retention: Duration,
-    /// `None` for a share of the disk.
-    pub(crate) bytes_max: Option<u64>,
-}
-
-impl HistoryLimits {
-    /// Returns the limit on the size, if the history and the free space of a disk that is not low take
-    /// `space_bytes` together. The history gets a quarter of that, or three quarters if it `is_held`.
-    pub(crate) fn bytes_max(self, space_bytes: u64, is_held: bool) -> u64 {
-        let quarter = space_bytes / 4;
-        let bytes_max = self.bytes_max.unwrap_or(quarter.max(DEFAULT_BYTES_MIN));
-        if is_held { bytes_max.max(3 * quarter) } else { bytes_max }
-    }
-}
 
 /// Proposes compactions while this node is the leader. If a scan of the history panics, sends the
 /// reason to `failure`, which stops the node.
 pub(crate) async fn compact(
-    proposer: Arc<Proposer>,
-    state: StateHandle,
+    mut limiter: SizeLimiter,
     clock: Arc<Clock>,
-    capacity: Arc<ClusterCapacity>,
-    leadership: watch::Receiver<Leadership>,
-    limits: HistoryLimits,
     failure: watch::Sender<Option<String>>,
 ) {
     let mut tick = tokio::time::interval(CHECK_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let router = Arc::clone(&limiter.router);
+    let state = limiter.collector.state.clone();
+    let retention = limiter.limits.retention;
     let started_at = Instant::now();
     let mut age_checked_at = None::<Instant>;
     loop {
         tick.tick().await;
-        let is_leader = leadership.borrow().is_leader;
+        let is_leader = router.leadership.borrow().is_leader;
         let Some(now_ms) = clock.now_ms().filter(|_| is_leader) else {
             continue;
         };
-        let low_disk_bytes_max = capacity.low_disk_history_bytes_max();
-        let is_disk_low = low_disk_bytes_max.is_some();
-        let retention =
-            if is_disk_low { limits.retention.min(LOW_DISK_RETENTION) } else { limits.retention };
-        let (history, current, is_held) = state.with_state(|state| {
-            let is_held = state.history_hold_ms(now_ms).is_some() && !is_disk_low;
-            (state.history.clone(), state.revision(), is_held)
+        let is_held = state.with_state(|state| state.history_hold_ms(now_ms).is_some());
+        let mut revision = limiter.revision(is_held).await.unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to measure the disk space for the history; will retry");
+            0
         });
+        let (history, current) =
+            state.with_state(|state| (state.history.clone(), state.revision()));
         let compacted_revision = history.compacted_revision;
-        // A new leader must not judge by its own disk alone.
-        let spare_bytes = capacity.majority_spare_bytes().unwrap_or(u64::MAX);
-        let bytes_max = limits.bytes_max(spare_bytes.saturating_add(history.bytes()), is_held);
-        let bytes_max = bytes_max.min(low_disk_bytes_max.unwrap_or(u64::MAX));
-        let mut revision = revision_by_size(&history, bytes_max);
-        let is_too_large = revision > compacted_revision;
-        // Clients can recover from a compaction, but not from unreadable history. The other members
-        // are damaged too, and may have lost later changes than this one.
-        if history.log.lost_revision() > compacted_revision {
-            revision = current;
+        if revision > compacted_revision {
+            tracing::info!(
+                revision,
+                "compacting the history early, because it exceeds history.bytes_max or the disk space"
+            );
         }
         // The downtime before this start may be an error of the wall clock, and no watcher could
         // catch up during it, so it does not age the history at once.
@@ -119,18 +84,11 @@ pub(crate) async fn compact(
             // Keep the last changes before the cutoff, however old. A client may start a watch
             // there, and only their time tells which revision was current in the idle period after.
             let expired = history.log.revision_at_time(cutoff_ms).min(current);
-            revision = revision.max(expired.saturating_sub(u64::from(!is_disk_low)));
-        }
-        if is_too_large && !is_disk_low {
-            tracing::info!(
-                revision,
-                bytes_max,
-                "compacting the history early, because it exceeds history.bytes_max"
-            );
+            revision = revision.max(expired.saturating_sub(1));
         }
         // A snapshot must end after its receiver's log, so an idle cluster needs one more entry. A
         // compaction that changes nothing provides it.
-        let needs_entry = capacity.snapshot_needed_after() == Some(state.applied_index());
+        let needs_entry = limiter.capacity.snapshot_needed_after() == Some(state.applied_index());
         if revision <= compacted_revision && !needs_entry {
             continue;
         }
@@ -143,7 +101,7 @@ pub(crate) async fn compact(
                 return;
             }
         };
-        if let Err(rejection) = proposer.propose(command).await {
+        if let Err(rejection) = router.proposer.propose(command).await {
             // The node is overloaded or no longer the leader. A later check tries again.
             tracing::debug!(?rejection, "failed to propose a compaction");
         }
@@ -152,9 +110,8 @@ pub(crate) async fn compact(
 
 /// Encodes a compaction to `revision`, with a summary of its deletions if all of them are known.
 fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
-    let is_complete = state.history.log.lost_revision() <= state.compacted_revision();
     // A compaction that discards nothing must not replace the summary of a migration.
-    let has_summary = is_complete && revision > state.compacted_revision();
+    let has_summary = revision > state.compacted_revision();
     let deletions = if has_summary && !state.is_discarded {
         DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
             tracing::warn!(%error, "discarding the summary of compacted deletions");
@@ -164,29 +121,6 @@ fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
         Bytes::new()
     };
     Ok(Command::encode(&Op::Compact { revision, deletions })?)
-}
-
-/// Returns whether [`compact`] would keep the deletion of `range` while the disks have `spare_bytes`.
-/// The deletion must leave a quarter of the limit for the writes that follow it.
-pub(crate) fn retains_deletion(
-    state: &State,
-    range: &KeyRange,
-    limits: HistoryLimits,
-    spare_bytes: u64,
-) -> bool {
-    let bytes_max = limits.bytes_max(spare_bytes.saturating_add(state.history.bytes()), false);
-    let changes = state.client_keys(range).map(|(key, record)| deletion_log_bytes(key, record));
-    limits.retention >= UNDO_RETENTION_MIN && changes.sum::<u64>() <= bytes_max - bytes_max / 4
-}
-
-/// Returns the revision that brings the history to 7/8 of `bytes_max`, or 0 if it is within the
-/// limit.
-fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
-    if history.bytes() <= bytes_max {
-        return 0;
-    }
-    let address = history.log.end() - (bytes_max - bytes_max / 8);
-    history.log.revision_at_address(address)
 }
 
 /// The callers that wait for a thorough collection. Each is told whether it was complete.
@@ -200,6 +134,8 @@ pub(crate) struct GarbageCollector {
     pub(crate) disk: Arc<DiskMonitor>,
     /// The memory above which the history is evicted.
     pub(crate) resident_bytes_max: u64,
+    /// The garbage that the last collection left, in bytes, and whether the disk was low then.
+    pub(crate) remaining_garbage: Mutex<(u64, bool)>,
 }
 
 impl GarbageCollector {
@@ -313,17 +249,16 @@ impl GarbageCollector {
                     return Ok(false);
                 }
             };
-            if plan.is_empty() {
-                return Ok(true);
-            }
+            let is_done = plan.rewrites.is_empty();
             let mut has_progressed = false;
-            for rewrite in plan {
+            for rewrite in plan.rewrites {
                 let collector = Arc::clone(self);
                 let work = move || collector.rewrite(rewrite);
                 has_progressed |= run_with_priority("collection", Priority::Normal, work).await?;
             }
             if !has_progressed {
-                return Ok(false);
+                *self.remaining_garbage.lock() = (plan.garbage_bytes, low_free_bytes.is_some());
+                return Ok(is_done);
             }
         }
     }
@@ -382,49 +317,5 @@ impl GarbageCollector {
         });
         wakeups.wake();
         Ok(true)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::testing::fixtures::{apply_next, put, state_after};
-
-    #[test]
-    fn compaction_by_size_returns_below_the_limit() {
-        // The history is large compared with the distance between its marks.
-        let mut history = state_after((0..200).map(|_| put("k", &[7; 16_000]))).history;
-        let bytes = history.bytes();
-        assert_eq!(revision_by_size(&history, bytes), 0);
-        history.compacted_revision = revision_by_size(&history, bytes / 2);
-        assert!((bytes / 3..=bytes / 2).contains(&history.bytes()));
-        history.compacted_revision = revision_by_size(&history, 0);
-        assert_eq!((history.compacted_revision, history.bytes()), (200, 0));
-    }
-
-    #[test]
-    fn limit_follows_the_disk_and_a_hold_raises_it() {
-        const GIB: u64 = 1 << 30;
-        for (configured, space, expected, expected_if_held) in
-            [(None, 48, 12, 36), (None, 0, 1, 1), (Some(2), 48, 2, 36), (Some(40), 48, 40, 40)]
-        {
-            let bytes_max = configured.map(|it| it * GIB);
-            let limits = HistoryLimits { retention: Duration::MAX, bytes_max };
-            let found = [false, true].map(|is_held| limits.bytes_max(space * GIB, is_held) / GIB);
-            assert_eq!(found, [expected, expected_if_held]);
-        }
-    }
-
-    #[test]
-    fn estimate_of_a_deletion_agrees_with_compaction() {
-        let mut state = state_after((0..300).map(|n| put(&format!("p{n:016000}"), b"v")));
-        let before = state.clone();
-        apply_next(&mut state, Op::DeletePrefix { prefix: "p".into() });
-        for (bytes_max, is_kept) in [(7 << 20, true), (4 << 20, false)] {
-            let limits =
-                HistoryLimits { retention: UNDO_RETENTION_MIN, bytes_max: Some(bytes_max) };
-            assert_eq!(retains_deletion(&before, &KeyRange::prefix("p"), limits, 0), is_kept);
-            assert_eq!(revision_by_size(&state.history, bytes_max) <= before.revision(), is_kept);
-        }
     }
 }

@@ -6,6 +6,7 @@ pub(crate) mod catch_up;
 pub(crate) mod checkpoint_schedule;
 pub(crate) mod clock_sync;
 pub(crate) mod history;
+pub(crate) mod history_size;
 pub(crate) mod index_builder;
 pub(crate) mod key_expiry;
 pub(crate) mod purge_log;

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hearthdb_state::mvcc::changes::verify_changes;
 use hearthdb_state::threads::background;
 use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::value_log::Segment;
@@ -57,16 +58,15 @@ fn scrub(collector: &GarbageCollector, segment: &Segment) -> io::Result<()> {
         let verified = file.verify(|| throttle.pause());
         verified.map_err(|error| file.report_damage(error))?;
     }
-    // The hash of a file does not reveal values that were already lost when it was written.
-    let values = {
+    // The hash of a file does not reveal what was already lost when it was written.
+    let (history, values) = {
         let (view, revision) = collector.view();
-        let segments = view.history.log.segments();
-        if segments.iter().any(|live| std::ptr::eq(&**live, segment)) {
-            live_values(&view, revision, segment)
-        } else {
-            Vec::new()
+        if !view.history.log.segments().iter().any(|live| std::ptr::eq(&**live, segment)) {
+            return Ok(());
         }
+        (view.history.clone(), live_values(&view, revision, segment))
     };
+    verify_changes(&history, segment, || throttle.pause())?;
     let open_file = &mut OpenFile::default();
     for live in values {
         segment.read_value_uncached(live.value, open_file)?;

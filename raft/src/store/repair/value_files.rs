@@ -6,7 +6,8 @@
 //! to supply it. The bytes of a lost value are kept, and it is requested again from time to time.
 //!
 //! A value that no member supplies may still be in the log or in the
-//! [spare files](hearthdb_storage::spare).
+//! [spare files](hearthdb_storage::spare). Damaged changes are only recorded here, for
+//! [`super::history`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,9 +18,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::fs::{self, remove_if_exists};
-use hearthdb_state::mvcc::changes::{ChangeReader, recreate_lists};
+use hearthdb_state::mvcc::changes::{ChangeReader, recreate_lists, verify_changes};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::event::EventId;
+use hearthdb_state::state::history::History;
 use hearthdb_state::state::prefetch::Prefetch;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::storage_error::is_corruption;
@@ -93,6 +95,30 @@ impl FileRepair {
     fn missing(&self) -> impl Iterator<Item = &UnreadableValue> {
         self.unreadable.iter().filter(|it| !self.patches.contains_key(&it.value.address))
     }
+
+    /// Records on the file of `segment`, which is the repaired one or its copy in `history`, up to which
+    /// revision its changes or old values are corrupt. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Fails if a change is unreadable, but may be intact.
+    fn record_damage(&self, history: &History, segment: &Segment) -> io::Result<()> {
+        let mut revision = match verify_changes(history, segment, || ()) {
+            Ok(()) => 0,
+            Err(error) if is_corruption(&error) => segment.last_revision(),
+            Err(error) => return Err(error),
+        };
+        let lost =
+            BTreeSet::from_iter(self.missing().filter(|it| it.is_corrupt).map(|it| it.value));
+        for LiveValue { value, owner } in &self.values {
+            if let Owner::Revision(replaced_at) = owner
+                && lost.contains(value)
+            {
+                revision = revision.max(*replaced_at);
+            }
+        }
+        segment.file().inspect(|file| file.set_damaged_revision(revision));
+        Ok(())
+    }
 }
 
 impl Repairer {
@@ -149,8 +175,16 @@ impl Repairer {
     /// Returns the number of keys whose current value is lost.
     fn count_lost_values(&self) -> i64 {
         let mut keys = self.lost_keys.lock();
-        keys.retain(|key, address| self.is_current(key, *address));
+        keys.retain(|key, address| self.is_current(key, *address) && self.is_damaged(*address));
         i64::try_from(keys.len()).unwrap_or(i64::MAX)
+    }
+
+    /// Returns whether the value at `address` may still be lost. Another member's checkpoint may have
+    /// replaced its file, and have it at the same address.
+    fn is_damaged(&self, address: u64) -> bool {
+        let log = self.collector.state.with_state(|state| state.history.log.clone());
+        let file = log.segment_at(address).and_then(|segment| segment.file());
+        file.is_none_or(|file| file.is_suspect() || file.lost_values().contains(&address))
     }
 
     fn is_current(&self, key: &Key, address: u64) -> bool {
@@ -315,6 +349,7 @@ impl Repairer {
         };
         let path = file.path().display();
         self.record_losses(repair);
+        let recorded = repair.record_damage(&view.history, segment);
         let lost: BTreeSet<u64> = repair.missing().map(|it| it.value.address).collect();
         let fetched_count = repair.unreadable.len() - repair.missing().count();
         if repair.missing().any(|it| !it.is_corrupt) {
@@ -323,8 +358,8 @@ impl Repairer {
             return Ok(false);
         }
         if !repair.is_damaged && fetched_count == 0 {
-            file.clear_suspicion(lost);
-            return Ok(true);
+            // After an error, the file stays suspect.
+            return Ok(recorded.map(|()| file.clear_suspicion(lost)).is_ok());
         }
         // Bytes are given up only if they stay unreadable, and are gone or known to other members.
         let has_peers = view.membership.nodes().count() > 1;
@@ -339,7 +374,11 @@ impl Repairer {
         };
         let mut intact = values.iter().filter(|it| !lost.contains(&it.value.address));
         let open_file = &mut OpenFile::default();
-        if intact.any(|it| output.read_value_uncached(it.value, open_file).is_err()) {
+        let mut repaired = view.history.clone();
+        repaired.log.apply_rewrite(&Rewrite::of(segment), Some(Arc::clone(&output)));
+        if intact.any(|it| output.read_value_uncached(it.value, open_file).is_err())
+            || repair.record_damage(&repaired, &output).is_err()
+        {
             tracing::warn!(%path, "the copy of a value file failed verification; will retry");
             output.file().inspect(|file| file.mark_obsolete());
             return Ok(false);

@@ -29,7 +29,7 @@ use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::Identity;
 use hearthdb_storage::spare::SpareFiles;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::history_check::HistoryCheck;
@@ -78,6 +78,7 @@ pub(crate) struct RpcServer {
     pub(super) spares: SpareFiles,
     pub(super) watches: Arc<Watches>,
     pub(super) snapshot_slot: SnapshotSlot,
+    pub(super) scrub_request: Arc<Notify>,
     pub(super) admin: Arc<AdminDispatcher>,
     /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward
     /// connection stays subscribed until it has responded to all accepted writes.

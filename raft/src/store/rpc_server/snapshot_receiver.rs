@@ -214,7 +214,10 @@ impl RpcServer {
             meta,
             snapshot: SnapshotData::Incoming(Box::new(received)),
         };
-        self.raft.install_full_snapshot(Vote::from(vote), snapshot).await.map_err(io::Error::other)
+        let installed = self.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
+        // The sender's history may be damaged, which the hashes of its files do not reveal.
+        self.scrub_request.notify_one();
+        installed.map_err(io::Error::other)
     }
 }
 

@@ -8,9 +8,9 @@
 //! offers a copy that would not fit beside them.
 //!
 //! **No intact member.** If only value files are damaged, the node accepts only a checkpoint that
-//! is at least as new as its own, and whose values are all intact. If the members that are up
+//! is at least as new as its own, and whose values and history are intact. If the members that are up
 //! supply none, or it does not fit, the node [rebuilds](load::rebuild) its own files and starts. The
-//! members then repair each other value by value.
+//! members then repair each other value by value, and the history follows once a member is intact.
 //!
 //! **Crashes.** The copy is received into `state.part/`. Until that directory is renamed, every
 //! start finds the corruption again and continues the repair.
@@ -18,7 +18,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
-use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -27,6 +26,7 @@ use hearthdb_state::fs::{self, remove_if_exists};
 use hearthdb_state::state::contents::View;
 use hearthdb_state::storage_error::is_corruption;
 use hearthdb_state::threads::blocking::blocking;
+use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;
 use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
 use hearthdb_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
 use hearthdb_storage::log::LogStore;
@@ -35,16 +35,14 @@ use parking_lot::Mutex;
 use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
 
-use crate::consensus::snapshot_sender::with_keepalives;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::store::errors::OpenError;
 use crate::store::errors::run_blocking;
 use crate::store::options::StoreOptions;
-use crate::store::snapshot_stream::{
-    error_response, read_manifest, receive_chunks, respond, respond_and_close,
-};
+use crate::store::repair::history::{verify_history, verify_values};
+use crate::store::snapshot_stream::{next_body, receive_checkpoint, request_checkpoint};
 use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES};
-use crate::transport::frame::{self, READ_TIMEOUT, invalid_data};
+use crate::transport::frame::{self, invalid_data};
 use crate::transport::handshake::client::Connection;
 use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
@@ -299,7 +297,7 @@ impl CheckpointLoader<'_> {
     }
 
     /// Installs the checkpoint of member `id` in `copy`. If this node can rebuild its own at
-    /// `own_index`, rejects one that is older or lacks a value, and keeps its files.
+    /// `own_index`, rejects one that is older or damaged, and keeps its files.
     async fn fetch(
         &self,
         id: u64,
@@ -310,26 +308,19 @@ impl CheckpointLoader<'_> {
     ) -> io::Result<()> {
         let must_be_intact = own_index.is_some();
         let index_min = own_index.unwrap_or(self.index_min());
-        let request = RequestV1::FetchCheckpoint { index_min };
-        connection.reader.set_read_timeout(READ_TIMEOUT);
-        let encoded = frame::encode("request", 0, &request)?;
-        connection.writer.write_all(&encoded).await?;
-        let vote = match codec::decode("response", &next_body(&mut connection).await?)? {
-            ResponseV1::CurrentVote(vote) => vote,
-            ResponseV1::Failed(reason) => return Err(io::Error::other(reason)),
-            other => return Err(invalid_data(format!("unexpected response: {other:?}"))),
-        };
+        let vote = request_checkpoint(&mut connection, index_min).await?;
         let (spares, log) = (SpareFiles::new(&self.options.data_dir), self.log.clone());
-        let check = move |view: &View| {
-            if must_be_intact { verify_values(view) } else { spares.save_from_log(&log, view) }
+        let receiver = Arc::clone(copy);
+        let install = move |received: ReceivedSnapshot| {
+            if must_be_intact {
+                verify_values(received.view())?;
+                verify_history(received.view())?;
+            } else {
+                spares.save_from_log(&log, received.view())?;
+            }
+            receiver.install(received)
         };
-        let received = receive(&mut connection, copy, check).await;
-        let response = match &received {
-            Ok(()) => ResponseV1::Snapshot { vote },
-            Err(error) => error_response(error),
-        };
-        // The outcome does not depend on whether the sender learns it.
-        drop(respond_and_close(&mut connection.reader, &mut connection.writer, &response).await);
+        let received = receive_checkpoint(&mut connection, vote, copy, install).await;
         let is_full = matches!(&received, Err(error) if error.kind() == io::ErrorKind::StorageFull);
         let state_dir = self.options.data_dir.join(STATE_DIR);
         let is_leader = vote.committed && vote.node_id == id;
@@ -392,50 +383,4 @@ fn open_copy(dir: &Path) -> io::Result<Checkpoints> {
     let (copy, _) = opened?;
     copy.remove_leftovers()?;
     Ok(copy)
-}
-
-/// Receives a [snapshot transfer](crate::consensus::snapshot_sender), and installs it in `copy` if
-/// `check` succeeds.
-async fn receive(
-    connection: &mut Connection,
-    copy: &Arc<Checkpoints>,
-    check: impl FnOnce(&View) -> io::Result<()> + Send + 'static,
-) -> io::Result<()> {
-    // The manifest repeats everything in `SnapshotBegin` that matters here.
-    next_body(connection).await?;
-    let Connection { reader, writer, .. } = connection;
-    let manifest = read_manifest(reader).await?;
-    let checkpoints = Arc::clone(copy);
-    let begin = blocking(move || checkpoints.begin_receiving(&manifest));
-    let incoming = with_keepalives(writer, begin).await??;
-    let offsets = ResponseV1::SnapshotOffsets(incoming.offsets().to_vec());
-    respond(writer, &offsets).await?;
-    with_keepalives(writer, async {
-        let never = pin!(std::future::pending());
-        let incoming = receive_chunks(reader, incoming, never, |_| {}).await?;
-        let copy = Arc::clone(copy);
-        blocking(move || {
-            let received = copy.load_received(incoming)?;
-            check(received.view())?;
-            copy.install(received)
-        })
-        .await?
-    })
-    .await
-}
-
-/// Reads every current value of `view`. A file's hash does not reveal values that were already lost
-/// when it was written.
-pub(super) fn verify_values(view: &View) -> io::Result<()> {
-    if view.is_discarded {
-        return Err(io::Error::other("it is waiting for a snapshot"));
-    }
-    let mut records = view.keys.iter().map(|(key, it)| view.pin_record(key, it));
-    let read = records.try_for_each(|record| record.read_uncached().map(drop));
-    read.map_err(|error| io::Error::other(format!("its checkpoint lacks a value: {error}")))
-}
-
-async fn next_body(connection: &mut Connection) -> io::Result<bytes::Bytes> {
-    let frame = connection.reader.next_frame().await?;
-    Ok(frame.ok_or(io::ErrorKind::UnexpectedEof)?.body)
 }

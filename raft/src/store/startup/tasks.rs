@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use hearthdb_state::codec;
 use hearthdb_state::state::memory::history_allowance_bytes;
 use hearthdb_state::threads::blocking::BlockingPool;
 use hearthdb_state::value_log::replicas::ReplicaCall;
@@ -21,18 +22,20 @@ use crate::store::failover::leader_placement::LeaderPlacement;
 use crate::store::failover::{disk_stall, election_backoff, raft_failure};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::maintenance::application::ApplicationMonitor;
-use crate::store::maintenance::history::{self, GarbageCollector, HistoryLimits};
+use crate::store::maintenance::history::{self, GarbageCollector};
+use crate::store::maintenance::history_size::{self, HistoryLimits, SizeLimiter};
 use crate::store::maintenance::index_builder::IndexBuilder;
 use crate::store::maintenance::{
     catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness, wall_time,
 };
 use crate::store::options::StoreOptions;
+use crate::store::repair::history::{self as history_repair, HistoryRepairer, verify_values};
 use crate::store::repair::superseded::ClusterPrecedence;
 use crate::store::repair::value_files::Repairer;
 use crate::store::repair::{file_scrub, log_recovery, refusal, scrub};
 use crate::store::rpc_server::RpcServer;
 use crate::store::rpc_server::snapshot_slot::SnapshotSlot;
-use crate::store::startup::checkpoint_repair::{VERIFY_TOPIC, verify_values};
+use crate::store::startup::checkpoint_repair::VERIFY_TOPIC;
 use crate::store::startup::identity::LocalNode;
 use crate::store::startup::metrics::Metrics;
 use crate::store::startup::replica::Replica;
@@ -52,6 +55,8 @@ pub(super) struct TaskContext {
     /// A task sends a reason to stop the node.
     pub(super) failure: watch::Sender<Option<String>>,
     pub(super) caught_up: watch::Sender<bool>,
+    /// Starts the next scrub early.
+    scrub_request: Arc<Notify>,
 }
 
 impl TaskContext {
@@ -74,6 +79,7 @@ impl TaskContext {
             verify_metrics: metrics.verify.clone(),
             failure: watch::Sender::new(None),
             caught_up: watch::Sender::new(false),
+            scrub_request: Arc::default(),
         }
     }
 }
@@ -91,9 +97,18 @@ impl RaftStore {
         self.spawn(Arc::clone(&self.membership).run_maintenance());
         self.spawn_rpc_server(context, listener);
         self.spawn_checkpointing(context);
-        self.spawn_peer_queries(context, replica_calls);
+        let collector = Arc::new(GarbageCollector {
+            state: self.state.clone(),
+            checkpoints: Arc::clone(&self.checkpoints),
+            watches: Arc::clone(&self.watches),
+            disk: Arc::clone(&self.disk),
+            // The other half is for the deletions until the next eviction.
+            resident_bytes_max: history_allowance_bytes(self.options.memory_bytes_max) / 2,
+            remaining_garbage: Mutex::default(),
+        });
+        self.spawn_peer_queries(context, Arc::clone(&collector), replica_calls);
         self.spawn_cluster_checks(context);
-        self.spawn_storage_maintenance(context);
+        self.spawn_storage_maintenance(context, collector);
         self.spawn_progress_monitors(context);
         self.spawn_timers(context);
         let index_builder = IndexBuilder {
@@ -181,6 +196,7 @@ impl RaftStore {
             watches: Arc::clone(&self.watches),
             spares: SpareFiles::new(&self.options.data_dir),
             snapshot_slot: SnapshotSlot::new(),
+            scrub_request: Arc::clone(&context.scrub_request),
             admin: Arc::clone(&self.admin_dispatcher),
             stopping: self.stopping.clone(),
             metrics: context.peer_metrics.clone(),
@@ -213,6 +229,7 @@ impl RaftStore {
     fn spawn_peer_queries(
         &mut self,
         context: &TaskContext,
+        collector: Arc<GarbageCollector>,
         replica_calls: mpsc::Receiver<ReplicaCall>,
     ) {
         let detector = FailureDetector::new(
@@ -231,11 +248,18 @@ impl RaftStore {
             let report = repairs.report();
             let clock_offset_ms = clock.wall_offset_ms();
             let (detector, state, reads) = (Arc::clone(&detector), state.clone(), reads.clone());
+            let collector = Arc::clone(&collector);
             Box::pin(async move {
                 match &*topic {
                     replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
                     replicas::REPORT_TOPIC => replicas::encode_report(report),
                     wall_time::TOPIC => wall_time::encode_offset(clock_offset_ms),
+                    history_repair::TOPIC => history_repair::encode_damage(&state),
+                    history_size::TOPIC => {
+                        let measure =
+                            move || Ok(codec::encode("space", &collector.measure_space()?)?);
+                        reads.run(measure).await.map(Bytes::from).map_err(|error| error.to_string())
+                    }
                     VERIFY_TOPIC => {
                         let verified = reads.run(move || verify_values(&state.view())).await;
                         verified.map(|()| Bytes::new()).map_err(|error| error.to_string())
@@ -271,31 +295,33 @@ impl RaftStore {
     }
 
     /// Starts garbage collection, compaction, repair and the scrub.
-    fn spawn_storage_maintenance(&mut self, context: &TaskContext) {
-        let collector = Arc::new(GarbageCollector {
-            state: self.state.clone(),
-            checkpoints: Arc::clone(&self.checkpoints),
-            watches: Arc::clone(&self.watches),
-            disk: Arc::clone(&self.disk),
-            // The other half is for the deletions until the next eviction.
-            resident_bytes_max: history_allowance_bytes(self.options.memory_bytes_max) / 2,
-        });
+    fn spawn_storage_maintenance(
+        &mut self,
+        context: &TaskContext,
+        collector: Arc<GarbageCollector>,
+    ) {
         self.spawn(
             Arc::clone(&collector)
                 .run(Arc::clone(&self.collection_requests), context.failure.clone()),
         );
-        self.spawn(history::compact(
-            Arc::clone(&self.router.proposer),
-            self.state.clone(),
-            Arc::clone(&self.clock),
-            Arc::clone(&context.capacity),
-            self.router.leadership.clone(),
-            HistoryLimits {
+        let limiter = SizeLimiter {
+            limits: HistoryLimits {
                 retention: self.options.history_retention,
                 bytes_max: self.options.history_bytes_max,
             },
-            context.failure.clone(),
-        ));
+            capacity: Arc::clone(&context.capacity),
+            router: Arc::clone(&self.router),
+            collector: Arc::clone(&collector),
+            live_bytes: None,
+        };
+        self.spawn(history::compact(limiter, Arc::clone(&self.clock), context.failure.clone()));
+        let history_repairer = HistoryRepairer {
+            collector: Arc::clone(&collector),
+            router: Arc::clone(&self.router),
+            log: self.log.clone(),
+            repairs: self.repair_metrics.checkpoints.clone(),
+        };
+        self.spawn(history_repairer.run(context.failure.clone()));
         self.spawn(replicas::replace_blocked_state(
             Arc::clone(&collector),
             Arc::clone(&self.router.peers),
@@ -316,7 +342,7 @@ impl RaftStore {
             spares: SpareFiles::new(&self.options.data_dir),
         };
         self.spawn(files.clone().scrub_after_failed_reads());
-        let scrub_request = Arc::new(Notify::new());
+        let scrub_request = Arc::clone(&context.scrub_request);
         let repairer = Arc::new(Repairer {
             collector: Arc::clone(&collector),
             metrics: self.repair_metrics.clone(),

@@ -111,11 +111,6 @@ impl State {
         }
     }
 
-    /// Returns the compacted revision, or a later one if this node has lost a part of its history.
-    pub fn oldest_readable_revision(&self) -> u64 {
-        self.compacted_revision().max(self.history.log.lost_revision())
-    }
-
     /// Returns for how much longer the history is held, if it is at the cluster clock `now_ms`.
     pub fn history_hold_ms(&self, now_ms: u64) -> Option<u64> {
         let deadline_ms = u64::from_le_bytes(*self.get(HOLD_KEY)?.inline_value()?.first_chunk()?);
@@ -127,9 +122,10 @@ impl State {
         self.get(SUMMARY_KEY).is_some()
     }
 
-    /// Returns the times of the readable revisions.
+    /// Returns the times of the retained revisions, except up to the last that this node has lost.
     pub fn timeline(&self) -> Timeline<'_> {
-        self.history.log.timeline(self.oldest_readable_revision()..=self.revision, self.clock_ms)
+        let oldest = self.compacted_revision().max(self.history.log.lost_revision());
+        self.history.log.timeline(oldest..=self.revision, self.clock_ms)
     }
 
     /// Returns the feature level of the last membership that was applied.

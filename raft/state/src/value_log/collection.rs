@@ -39,6 +39,14 @@ pub struct Rewrite {
     values: Vec<ValueRef>,
 }
 
+/// The next step of garbage collection.
+#[derive(Debug, Default)]
+pub struct CollectionPlan {
+    pub rewrites: Vec<Rewrite>,
+    /// The garbage in all cold files, whether or not it is worth a rewrite.
+    pub garbage_bytes: u64,
+}
+
 impl ValueLog {
     /// Plans the next rewrites. `compacted_revision` must be that of a durable checkpoint, and
     /// `current_values` must return the stored values of all keys as of this log. `low_free_bytes`
@@ -51,13 +59,13 @@ impl ValueLog {
         compacted_revision: u64,
         low_free_bytes: Option<u64>,
         current_values: impl Fn() -> I,
-    ) -> io::Result<Vec<Rewrite>> {
+    ) -> io::Result<CollectionPlan> {
         let is_cold = |segment: &&Arc<Segment>| {
             segment.is_finished() && segment.last_revision() <= compacted_revision
         };
         let cold = &self.segments[..self.segments.iter().take_while(is_cold).count()];
         let Some(last) = cold.last() else {
-            return Ok(Vec::new());
+            return Ok(CollectionPlan::default());
         };
         let replaced = self.values_replaced_after(compacted_revision, last.end())?;
         for segment in cold {
@@ -89,7 +97,10 @@ impl ValueLog {
                 }
             }
         }
-        Ok(rewrites)
+        let files = cold.iter().filter_map(|segment| segment.file());
+        let file_bytes: u64 = files.map(|file| file.descriptor().bytes).sum();
+        let garbage_bytes = file_bytes.saturating_sub(live_bytes.iter().sum());
+        Ok(CollectionPlan { rewrites, garbage_bytes })
     }
 
     /// Confirms that the inputs of `rewrite` can be deleted: with its `output` in their place, the

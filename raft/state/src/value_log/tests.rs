@@ -6,6 +6,7 @@ use std::{fmt, fs};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
@@ -13,11 +14,15 @@ use crate::codec;
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::mvcc::changes::{ChangeReader, recreate_lists};
+use crate::mvcc::range::{RangeRequest, read_page};
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
+use crate::state::history::History;
 use crate::storage_error::is_corruption;
 use crate::testing::disk::{CACHE_BYTES, Disk, descriptors, has_suspect_file, overwrite, plan};
-use crate::testing::fixtures::{apply_next, dump_state, put, state_after, value_of};
+use crate::testing::fixtures::{
+    apply_next, apply_when, dump_state, plain, put, state_after, value_of,
+};
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::value_log::builder::ValueImporter;
@@ -339,7 +344,7 @@ fn rewrites_fit_in_the_space_of_a_low_disk() {
     let revision = compact_all(&disk, &mut state);
     let values = || state.stored_values();
     let plan = state.history.log.plan_collection(revision, Some(20_000), values).unwrap();
-    assert_eq!(plan[0].live_bytes(), 5000);
+    assert_eq!(plan.rewrites[0].live_bytes(), 5000);
 }
 
 #[test]
@@ -415,7 +420,7 @@ fn check_refuses_a_plan_that_misses_live_data() {
     let log = &state.history.log;
     for (planned_revision, reason) in [(revision, "is live"), (revision + 1, "still retained")] {
         let plan = log.plan_collection(planned_revision, None, std::iter::empty).unwrap();
-        let checked = log.check_rewrite(&plan[0], None, revision, state.stored_values());
+        let checked = log.check_rewrite(&plan.rewrites[0], None, revision, state.stored_values());
         assert!(checked.unwrap_err().to_string().contains(reason));
     }
 }
@@ -603,4 +608,104 @@ fn damaged_index_of_an_evicted_file_is_recreated_from_its_changes() {
     fs::write(&path, &damaged).unwrap();
     assert_corrupt(copy(false));
     assert_eq!(copy(true).unwrap().lost_revision(), Some(state.revision()));
+}
+
+/// Returns a state whose only file is evicted, and has the deletions of `keys` in this order. They all
+/// exist at the revision that it also returns.
+fn state_with_evicted_deletions(disk: &Disk, keys: &[String]) -> (State, u64) {
+    let mut state = state_after(keys.iter().map(|key| put(key, b"v")));
+    let revision = state.revision();
+    for key in keys {
+        apply_next(&mut state, Op::delete(key));
+    }
+    disk.persist(&mut state);
+    state.history.evict(0);
+    assert_eq!(state.history.obsolete_revision(), state.revision());
+    (state, revision)
+}
+
+#[test]
+fn pages_of_an_evicted_revision_have_every_deleted_key() {
+    let rng = &mut StdRng::seed_from_u64(seed());
+    let sorted = Vec::from_iter((0..1500).map(|number| format!("k/{number:04}")));
+    let mut shuffled = sorted.clone();
+    shuffled.shuffle(rng);
+    for keys in [&sorted, &shuffled] {
+        let disk = Disk::new();
+        let (state, revision) = state_with_evicted_deletions(&disk, keys);
+        for (reverse, limit) in [(false, 7), (true, 100), (false, 1499), (true, 1500)] {
+            let all = RangeRequest::new(KeyRange::all());
+            let mut request = RangeRequest { revision: Some(revision), reverse, limit, ..all };
+            let mut found = Vec::new();
+            loop {
+                let page = read_page(&state, &request).unwrap();
+                found
+                    .extend(page.records.iter().map(|(key, _)| key.to_string_lossy().into_owned()));
+                request.after = page.records.last().map(|(key, _)| key.clone());
+                if !page.has_more {
+                    break;
+                }
+                // The outlines are derived again.
+                if rng.random_ratio(1, 20) {
+                    disk.directory.cache.clear();
+                }
+            }
+            if reverse {
+                found.reverse();
+            }
+            assert!(found == sorted, "pages of {limit}");
+        }
+    }
+}
+
+#[test]
+fn read_of_an_evicted_revision_skips_the_deletions_of_other_keys() {
+    let disk = Disk::new();
+    let keys = Vec::from_iter((0..200).map(|number| format!("k/{number:04}")));
+    let others = (0..2000).map(|number| format!("k/other/{number:04}"));
+    let (state, revision) =
+        state_with_evicted_deletions(&disk, &Vec::from_iter(keys.iter().cloned().chain(others)));
+    let last = state.history.log.files().pop().unwrap();
+    let mut bytes = fs::read(last.path()).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    fs::write(last.path(), bytes).unwrap();
+    let read = |range| {
+        let request =
+            RangeRequest { revision: Some(revision), limit: 10, ..RangeRequest::new(range) };
+        read_page(&state, &request).map(|page| page.records.len())
+    };
+    assert_eq!(read(KeyRange::single("k/0007")).unwrap(), 1);
+    assert_eq!(read(KeyRange::single("k/other/1999x")).unwrap(), 0);
+    assert_eq!(read(KeyRange::all()).unwrap(), 10);
+    assert!(!last.is_suspect());
+    assert!(is_corruption(&read(KeyRange::single("k/other/1999")).unwrap_err()));
+    assert!(last.is_suspect());
+}
+
+#[test]
+fn lost_changes_fail_reads_and_cause_no_compaction() {
+    let (disk, mut state) = (Disk::new(), State::default());
+    for op in [put("k", b"1"), Op::delete("k"), put("other", b"")] {
+        apply_when(&mut state, 5000, plain(&op));
+        disk.persist(&mut state);
+    }
+    let (files, end) = (descriptors(&state.history.log), state.history.log.end());
+    fs::remove_file(disk.directory.path(2)).unwrap();
+    let (log, _) = ValueLog::salvage(&disk.directory, &files, end, 0, |_| true).unwrap();
+    let files = log.rebuild(&disk.directory, (0, 3), state.stored_values()).unwrap();
+    let (log, deletions) = ValueLog::open(&disk.directory, &files, end, 0).unwrap();
+    state.history = History::open(log, 0, deletions);
+
+    assert_eq!(state.history.damaged_revision(), Some(2));
+    let read = |revision| {
+        let request =
+            RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::all()) };
+        read_page(&state, &request).map(|page| page.records.len()).ok()
+    };
+    assert_eq!([1, 2, 3].map(read), [None, Some(0), Some(1)]);
+    let log = &state.history.log;
+    assert_eq!(log.revision_at_time(4999), 0);
+    assert_eq!(log.revision_at_address(log.segments()[1].start()), 1);
+    state.history.compacted_revision = 2;
+    assert_eq!(state.history.damaged_revision(), None);
 }

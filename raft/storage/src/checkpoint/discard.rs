@@ -98,7 +98,7 @@ impl Checkpoints {
     }
 }
 
-/// Returns the size of the files under `dir` in bytes. Hard links count once.
+/// Returns the size of the files at or under `dir` in bytes. Hard links count once.
 pub(super) fn directory_bytes(dir: &Path) -> io::Result<u64> {
     let (mut pending, mut inodes, mut bytes) = (vec![dir.to_owned()], HashSet::new(), 0);
     while let Some(path) = pending.pop() {

@@ -36,7 +36,7 @@ use crate::checkpoint::{Checkpoints, SPACE_RESERVE_BYTES, base, discard, journal
 use crate::disk::files::{RemoveOnDrop, hash_rest, sync_directory};
 use crate::disk::space::BALLAST_BYTES;
 
-const DIRECTORY: &str = "incoming";
+pub(super) const DIRECTORY: &str = "incoming";
 const INDEX_FILE: &str = "index";
 
 /// Maximum number of files in a snapshot.

@@ -75,7 +75,7 @@ use hearthdb_state::state::dirty_set::DirtySet;
 use hearthdb_state::threads::background;
 use hearthdb_state::threads::throttle::ThrottleControl;
 use hearthdb_state::types::raft::LogId;
-use hearthdb_state::value_log::{ValueDirectory, ValueFile};
+use hearthdb_state::value_log::{ValueDirectory, ValueFile, parse_file_number};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntCounter, IntGauge};
 
@@ -88,6 +88,9 @@ use crate::checkpoint::position::CheckpointPosition;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Free space left for other writers, mainly the log, by a large checkpoint or a snapshot.
 const SPACE_RESERVE_BYTES: u64 = 4 << 20;
+/// A checkpoint with at most this many unwritten bytes of the value log may use all free space,
+/// including that of the ballast.
+pub const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 
 /// Writes checkpoints, one at a time.
 ///
@@ -206,6 +209,23 @@ impl Checkpoints {
         commit.replace_manifest(manifest, position, value_files, || ())?;
         removed.iter().for_each(|file| file.mark_obsolete());
         Ok(true)
+    }
+
+    /// Returns the disk space of all value files, including obsolete ones that are still in use and the
+    /// files of a snapshot that is being received. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns any file system error.
+    pub fn value_file_bytes(&self) -> io::Result<u64> {
+        let mut bytes = 0;
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if name == incoming::DIRECTORY || name.to_str().and_then(parse_file_number).is_some() {
+                bytes += discard::directory_bytes(&self.dir.join(name))?;
+            }
+        }
+        Ok(bytes)
     }
 
     /// Disables throttling for the checkpoint in progress, because the next one is waiting for it.

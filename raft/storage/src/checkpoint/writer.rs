@@ -16,13 +16,9 @@ use hearthdb_state::value_log::{ValueFile, ValueLog};
 use crate::checkpoint::base_builder::StagedBases;
 use crate::checkpoint::manifest::{JournalV1, ManifestV3};
 use crate::checkpoint::position::CheckpointPosition;
-use crate::checkpoint::{Checkpoints, SPACE_RESERVE_BYTES, journal};
+use crate::checkpoint::{Checkpoints, SMALL_CHECKPOINT_BYTES_MAX, SPACE_RESERVE_BYTES, journal};
 use crate::disk::files::RemoveOnDrop;
 use crate::disk::space::Ballast;
-
-/// A checkpoint with at most this many unwritten bytes of the value log may use all free space,
-/// including that of the ballast.
-const SMALL_CHECKPOINT_BYTES_MAX: u64 = 4 << 20;
 
 impl Checkpoints {
     /// Runs [`Checkpoints::write_blocking`] on another thread. Then compacts a small index at once,

@@ -162,6 +162,7 @@ fn to_member_json(
         keys: report.map(|report| report.keys),
         repairs: status.repairs.map(|it| it.repairs).filter(|n| *n > 0),
         lost_values: status.repairs.map(|it| it.lost_values).filter(|n| *n > 0),
+        damaged_history_revision: status.damaged_history_revision,
         aside_directories: status.aside_directories,
         state_hash: report.map(|report| format!("{:016x}", report.state_hash)),
         error: status.report.err(),
