@@ -127,6 +127,16 @@ groups:
           summary: '{{ $labels.node }} has {{ $value }} corrupt values that no member could supply.'
           runbook: docs/runbooks/alerts.md#hearthvalueslost
 
+      - alert: HearthHistoryDamaged
+        expr: hearth_history_damaged_revision > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: >-
+            {{ $labels.node }} cannot read some changes up to revision {{ $value | printf "%.0f" }},
+            and has not fetched them from another member yet.
+          runbook: docs/runbooks/alerts.md#hearthhistorydamaged
+
       - alert: HearthNotVerified
         expr: time() - (max by (job) (hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}
@@ -300,6 +310,13 @@ groups:
             The history is {{ $value | humanizeDuration }} shorter than history.retention, so older
             mistakes cannot be undone.
           runbook: docs/runbooks/alerts.md#hearthhistoryshort
+
+      - alert: HearthHoldOverridden
+        expr: max by (job) (increase(hearth_history_held_compactions_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: The history was compacted during a hold, so its oldest changes are gone.
+          runbook: docs/runbooks/alerts.md#hearthholdoverridden
 
       # A node that does not know the cluster clock yet reports NaN, which `max` and `min` ignore.
       - alert: HearthClocksDisagree

@@ -444,6 +444,33 @@ tests:
               runbook: docs/runbooks/alerts.md#hearthhistoryshort
       - {alertname: HearthHistoryShort, eval_time: 35m}
 
+  - name: a damaged history raises an alert unless it is repaired soon, and so does a compaction during a hold
+    interval: 1m
+    input_series:
+      - {series: 'hearth_history_damaged_revision{node="n1"}', values: 12345678x19 0x80}
+      - {series: 'hearth_history_damaged_revision{node="n2"}', values: 0x9 7x2 0x80}
+      - {series: 'hearth_history_held_compactions_total{node="n1"}', values: 0x19 1x80}
+    alert_rule_test:
+      - alertname: HearthHistoryDamaged
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1}
+            exp_annotations:
+              summary: >-
+                n1 cannot read some changes up to revision 12345678, and has not fetched them from
+                another member yet.
+              runbook: docs/runbooks/alerts.md#hearthhistorydamaged
+      - {alertname: HearthHistoryDamaged, eval_time: 25m}
+      - {alertname: HearthHoldOverridden, eval_time: 12m}
+      - alertname: HearthHoldOverridden
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: The history was compacted during a hold, so its oldest changes are gone.
+              runbook: docs/runbooks/alerts.md#hearthholdoverridden
+      - {alertname: HearthHoldOverridden, eval_time: 90m}
+
   - name: clocks raise an alert if they differ from each other, not from the cluster clock
     interval: 1m
     input_series:
