@@ -143,6 +143,13 @@ impl Status {
         if let Some(line) = describe_applications(cluster) {
             output.line(&escape_control_chars(&line))?;
         }
+        for node in &cluster.stale_nodes {
+            let heading = format!("{} RUNS A STALE RELEASE: ", escape_control_chars(node));
+            output.line(&format!(
+                "{}two newer versions have started, so it runs no backfill. Deploy the newest",
+                output.paint(Colour::Yellow, &heading)
+            ))?;
+        }
         if let Some(quota) = cluster.quota {
             let data = format_usage(quota.data_bytes, quota.data_bytes_max);
             let memory = format_usage(quota.memory_bytes, quota.memory_bytes_max);

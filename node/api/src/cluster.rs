@@ -62,6 +62,10 @@ pub struct ClusterStatus {
     /// principal may read. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub table_scans: Vec<TableScan>,
+    /// The nodes that run no backfill, because two newer versions of the application have followed
+    /// theirs. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stale_nodes: Vec<String>,
     /// All voters and learners.
     pub members: Vec<Member>,
     /// The application's singletons. Absent if there are none.

@@ -13,8 +13,8 @@ pub const CATALOG_PREFIX: &str = "hearth/tables/";
 /// Maximum number of parts of a row's name.
 pub const KEY_PARTS_MAX: usize = 4;
 
-/// A table, as the release that started last, or an import, has declared it. It is only a hint for
-/// tools: nothing keeps other programs from writing other rows.
+/// A table, as an import or the release that started last has declared it, unless that is stale. It is
+/// only a hint for tools: nothing keeps other programs from writing other rows.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableInfo {
     /// The types of the 1 to 4 parts of a row's name.
@@ -220,6 +220,8 @@ open_enum! {
         Watching,
         /// Its failed rows keep the node from becoming ready.
         Failed,
+        /// The backfill does not run, because its release is stale.
+        Stopped,
     }
 }
 

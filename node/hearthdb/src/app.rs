@@ -68,6 +68,9 @@ impl App {
     /// `hearth status`. A cluster records `name`, and refuses a node with another unless that has
     /// `--accept-application`.
     ///
+    /// Give each release a `version` that no earlier one had, such as its commit, so that the cluster can
+    /// stop the [backfills](App::backfill) of a stale one. Versions need not sort.
+    ///
     /// ```
     /// let app = hearth::App::new(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     /// ```

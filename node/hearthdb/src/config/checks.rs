@@ -102,6 +102,7 @@ fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
         ("rejoin", s.rejoin),
         ("store_only", s.store_only),
         ("skip_row_check", s.skip_row_check),
+        ("force_backfills", s.force_backfills),
         ("bootstrap_backup", s.bootstrap_backup.is_some()),
         ("etcd.listen", s.etcd_listen.is_some()),
         ("backup.interval", s.backup_interval.is_some()),

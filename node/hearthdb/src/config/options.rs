@@ -80,6 +80,7 @@ pub struct NodeOptions {
     pub(crate) is_compute_only: bool,
     pub(crate) is_store_only: bool,
     pub(crate) skips_row_check: bool,
+    pub(crate) forces_backfills: bool,
     pub(crate) application_settings: ApplicationSettings,
     /// Number of file descriptors that the application has reserved.
     pub(crate) application_descriptors: usize,
@@ -210,6 +211,7 @@ impl NodeOptions {
             is_compute_only: s.compute_only,
             is_store_only: s.store_only,
             skips_row_check: s.skip_row_check,
+            forces_backfills: s.force_backfills,
             application_settings: Box::new(()),
             application_descriptors: 0,
             store: store_options(s),

@@ -159,6 +159,9 @@ keys! {
         /// although rows fail its backfills. Requests for such rows fail. Correct the rows before you
         /// remove this setting
         pub skip_row_check: bool,
+        /// Run the application's backfills although two newer versions of it have started in this
+        /// cluster. They may overwrite what those have stored, so save a backup first
+        pub force_backfills: bool,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]
         pub request_timeout: Duration,

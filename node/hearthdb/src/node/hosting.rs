@@ -28,6 +28,8 @@ use crate::config::program::ApplicationSettings;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::schedule::ScheduleRunner;
+use crate::schema::admit_without_tables;
+use crate::schema::guard::ReleaseGuard;
 use crate::singleton::Singleton;
 use crate::worker::Worker;
 
@@ -67,13 +69,19 @@ impl Application {
         context: Context,
     ) -> Option<App> {
         app.dev = None;
+        let version = app.program.version;
+        let guard = ReleaseGuard::new(version, options.forces_backfills, state, context.store());
         if app.setup.is_none() && app.schema.is_empty() {
+            // `hearthd` and a node with `store_only` are no releases of the application.
+            if app.has_code() {
+                admit_without_tables(guard);
+            }
             return Some(app);
         }
         state.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
-        let schema = app.schema.start(state, &context);
+        let schema = app.schema.start(state, &context, &guard);
         let node = Arc::clone(state);
         let skips_row_check = options.skips_row_check;
         let complete = async move {
@@ -81,9 +89,9 @@ impl Application {
             if let Some(setup) = app.setup.take() {
                 app = setup(app, settings, context.clone()).await?;
                 app.schema.validate()?;
-                app.schema.start(&node, &context).await?;
+                app.schema.start(&node, &context, &guard).await?;
             }
-            app.schema.admit(app.program.version, &node, &context, skips_row_check).await;
+            app.schema.admit(&node, guard, skips_row_check).await;
             Ok(app)
         };
         self.setup.spawn_on(complete, &state.application_runtime);

@@ -93,6 +93,7 @@ pub(super) fn publish_store(
                 table_scans::TOPIC => {
                     Ok(serde_json::json!(node.table_scans.list()).to_string().into())
                 }
+                table_scans::STALE_TOPIC => Ok(node.table_scans.is_stale().to_string().into()),
                 turns::TOPIC => scheduler.handle_member_request(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
                 backups::TOPIC => {

@@ -28,6 +28,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::schema::batch::{BATCH_ROWS, BatchWriter, OUTAGE_DELAY};
+use crate::schema::guard::ReleaseGuard;
 use crate::schema::scan::{
     self, PAGE_ROWS, Pass, Report, Row, current_rows, describe_undecodable, test_rows,
 };
@@ -78,6 +79,7 @@ impl BackfillTask {
         predecessors: Vec<Arc<dyn Backfill>>,
         node: &Arc<NodeState>,
         store: Store,
+        guard: ReleaseGuard,
     ) -> Self {
         let name = declaration.name;
         let mut report = Report::new(node, &declaration.table.prefix, Some(name));
@@ -85,6 +87,7 @@ impl BackfillTask {
         let writer = BatchWriter {
             node: Arc::clone(node),
             store,
+            guard,
             backfill: Arc::clone(&declaration.backfill),
             predecessors: predecessors.into(),
         };
@@ -92,7 +95,7 @@ impl BackfillTask {
         Self { name, table_type, node: Arc::clone(node), writer, report, first_pass: None }
     }
 
-    /// Spawns the task, and waits for its first pass.
+    /// Spawns the task, and waits for its first pass, unless the release is stale.
     pub(super) async fn start(mut self) {
         let (sender, first_pass) = oneshot::channel();
         self.first_pass = Some(sender);
@@ -104,10 +107,29 @@ impl BackfillTask {
     }
 
     async fn run(mut self) {
+        let guard = self.writer.guard.clone();
+        tokio::select! {
+            () = guard.wait_until_stale() => {}
+            () = self.make_passes() => {}
+        }
+        if self.node.table_scans.is_stale() {
+            self.report.stop();
+            self.end_first_pass();
+        }
+    }
+
+    fn end_first_pass(&mut self) {
+        if let Some(first_pass) = self.first_pass.take() {
+            // The setup may have been aborted.
+            let _ = first_pass.send(());
+        }
+    }
+
+    async fn make_passes(&mut self) {
         let node = Arc::clone(&self.node);
         let raft = scan::wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
-        while !node.is_stopping() {
+        while !node.is_stopping() && !node.table_scans.is_stale() {
             let Err(error) = self.watch_and_scan(raft).await else { continue };
             if !node.is_stopping() && log_throttle.should_log(self.name) {
                 tracing::warn!(backfill = self.name, "the backfill starts a new pass: {error:#}");
@@ -122,6 +144,9 @@ impl BackfillTask {
     async fn watch_and_scan(&mut self, raft: &RaftStore) -> anyhow::Result<()> {
         // The pass must see the writes that this node has missed.
         raft.linearizable_view().await?;
+        if self.writer.guard.check().await? {
+            return Ok(());
+        }
         let table = self.report.status.table.clone();
         let mut writes = WrittenRows::watch(raft, &table).await?;
         let pass_time = self.make_pass(raft, &mut writes).await?;
@@ -181,10 +206,7 @@ impl BackfillTask {
             took = ?started.elapsed(),
             "the backfill has made a pass"
         );
-        if let Some(first_pass) = self.first_pass.take() {
-            // The setup may have been aborted.
-            let _ = first_pass.send(());
-        }
+        self.end_first_pass();
         Ok(started.elapsed())
     }
 

@@ -13,6 +13,7 @@ use hearthdb_store::schema::{Backfill, FillOutcome};
 use hearthdb_store::{Code, Error, Store, Transaction};
 use tokio::time::sleep;
 
+use crate::schema::guard::ReleaseGuard;
 use crate::schema::scan::{describe, describe_panic};
 
 /// Maximum number of rows in a transaction. With twice as many, the p99 of reads more than doubles.
@@ -28,6 +29,8 @@ type RowResult<'a> = (&'a str, Result<FillOutcome, String>);
 enum BatchError {
     /// Repeat it. That is safe even if it was applied, because its rows then no longer match.
     Outage,
+    /// The release is stale. The guard is about to end the task.
+    Stale,
     /// One of its rows has failed, or together they exceed a limit. Repeat it in parts.
     Rows(String),
     /// The parts would fail too.
@@ -48,6 +51,7 @@ impl From<Error> for BatchError {
 pub(super) struct BatchWriter {
     pub(super) node: Arc<NodeState>,
     pub(super) store: Store,
+    pub(super) guard: ReleaseGuard,
     pub(super) backfill: Arc<dyn Backfill>,
     /// The earlier backfills of the table. They are applied to a row first, because the closure may use
     /// their columns, and their own tasks may not have reached the row yet.
@@ -69,7 +73,7 @@ impl BatchWriter {
             let keys = batch.iter().map(String::as_str);
             match result {
                 Ok(outcomes) => results.extend(keys.zip(outcomes.into_iter().map(Ok))),
-                Err(BatchError::Outage) => {
+                Err(BatchError::Outage | BatchError::Stale) => {
                     sleep(OUTAGE_DELAY).await;
                     batches.push_front(batch);
                 }
@@ -86,11 +90,15 @@ impl BatchWriter {
 
     fn fill(&self, batch: &[String]) -> BoxFuture<'static, Result<Vec<FillOutcome>, BatchError>> {
         let store = self.store.clone();
+        let guard = self.guard.clone();
         let backfill = Arc::clone(&self.backfill);
         let predecessors = Arc::clone(&self.predecessors);
         let keys = Arc::<[String]>::from(batch);
         Box::pin(async move {
             let transaction = store.transact(async move |tx| {
+                if guard.is_stale_in(tx).await? {
+                    return Err(BatchError::Stale);
+                }
                 let mut outcomes = Vec::new();
                 for key in keys.iter() {
                     for predecessor in predecessors.iter() {

@@ -5,6 +5,8 @@
 //! 2. A [`release`] that the cluster has not seen must pass the [`row_check`].
 //! 3. The node records the release and its tables, and serves the application.
 //!
+//! A release that two newer versions have followed changes no row: see [`guard`].
+//!
 //! Both the backfills and the check read this node's copy of the rows, through [`scan`].
 //!
 //! This module and `app` import each other, so that the methods of `App` are documented beside their
@@ -12,6 +14,7 @@
 
 mod backfill;
 mod batch;
+pub(crate) mod guard;
 mod indexes;
 mod release;
 mod row_check;
@@ -34,6 +37,7 @@ use crate::app::App;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::schema::backfill::{BackfillDeclaration, BackfillTask};
+use crate::schema::guard::ReleaseGuard;
 use crate::schema::indexes::Builds;
 use crate::schema::release::Release;
 
@@ -124,6 +128,9 @@ impl App {
     /// returns an error or panics. The node logs it, continues with the others, and retries it every ten
     /// seconds. Failed rows keep a new release from becoming ready, and `hearth status` lists them.
     ///
+    /// Once two newer [versions](App::new) have started in the cluster, this release is *stale*. It then
+    /// runs no backfill, and warns in its log and in `hearth status`, unless `force_backfills` is set.
+    ///
     /// Backfills and indexes start in the order of their declaration. `name` is for the log, the status
     /// and the metrics. The node does not start unless it is unique, and has 1 to 64 ASCII letters,
     /// digits, `-`, `_` and `.`. `docs/how-to/change-a-table.md` has the usual changes.
@@ -210,6 +217,7 @@ impl Schema {
         &mut self,
         node: &Arc<NodeState>,
         context: &Context,
+        guard: &ReleaseGuard,
     ) -> impl Future<Output = Result<(), NodeError>> + use<> {
         // Each backfill follows a group of indexes, and so does the end.
         let mut groups = Vec::new();
@@ -227,7 +235,8 @@ impl Schema {
                 Step::Backfill(backfill) => {
                     let predecessors = self.backfills_before(position, &backfill.table.prefix);
                     let store = LocalStore::for_backfills(&context.scheduler);
-                    backfills.push(BackfillTask::new(backfill, predecessors, node, store));
+                    let guard = guard.clone();
+                    backfills.push(BackfillTask::new(backfill, predecessors, node, store, guard));
                     groups.push(mem::replace(&mut builds, Builds::new(node, context.store())));
                 }
             }
@@ -257,30 +266,41 @@ impl Schema {
     /// Waits until this release may serve the stored rows, and records it and its tables.
     pub(crate) fn admit(
         &self,
-        version: &'static str,
         node: &Arc<NodeState>,
-        context: &Context,
+        guard: ReleaseGuard,
         skips_row_check: bool,
     ) -> impl Future<Output = ()> + use<> {
-        let release = (!self.is_empty() && !node.store.is_compute_only)
-            .then(|| Release::new(version, self, context.store()));
+        let release = if self.is_empty() || node.store.is_compute_only {
+            admit_without_tables(guard);
+            None
+        } else {
+            tokio::spawn(guard.clone().wait_until_stale());
+            Some(Release::new(self, guard))
+        };
         let tables = self.tables.clone();
         let indexes = Vec::from_iter(self.indexes().cloned());
         let node = Arc::clone(node);
         async move {
-            let Some(release) = release else { return };
+            let Some(mut release) = release else { return };
             if skips_row_check {
                 tracing::warn!("skip_row_check is set, so requests may fail on unreadable rows");
+                release = release.without_row_check();
             }
-            if skips_row_check || release.is_recorded().await {
+            if release.is_recorded().await {
                 // This needs a quorum, which a restart does not wait for.
-                release.record_tables_in_background();
-            } else {
-                row_check::wait_until_passed(&node, &tables, &indexes).await;
-                release.record_with_tables().await;
+                return release.record_tables_in_background();
             }
+            if !skips_row_check {
+                row_check::wait_until_passed(&node, &tables, &indexes).await;
+            }
+            release.record_with_tables().await;
         }
     }
+}
+
+/// Like [`Schema::admit`], for a release that has no rows to check, and so need not wait.
+pub(crate) fn admit_without_tables(guard: ReleaseGuard) {
+    tokio::spawn(Release::record_without_tables(guard));
 }
 
 fn refusal(reason: impl ToString) -> NodeError {

@@ -1,8 +1,8 @@
-//! Records the releases that have passed the row check, and the catalog of their tables.
+//! Records the releases that have served the application, and the catalog of their tables.
 //!
 //! Both are ordinary rows, so a backup restores them together with the data that they describe.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
@@ -10,16 +10,19 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
-use hearthdb_store::{Code, Error, Key, Result, Store, Table, Transaction};
+use hearthdb_server::request::health::wait_until_ready;
+use hearthdb_store::{Code, Error, Key, Result, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::schema::guard::ReleaseGuard;
 use crate::schema::{Schema, Step};
 
 const CATALOG: Table<TableInfo> = Table::new(CATALOG_PREFIX);
-/// The latest releases that have passed the row check, oldest first.
-const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
-const RELEASES_MAX: usize = 100;
+/// The latest releases, in the order of their first start.
+pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
+/// A version that has been dropped counts as new. Each transaction of a backfill decodes the list.
+const RELEASES_MAX: usize = 1000;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The beginning of an executable has its build ID, the linker's hash of all of it. Without one, it still
 /// has the sizes of the segments, and the relocations, whose addresses any change of the code shifts.
@@ -43,12 +46,21 @@ fn hash_executable() -> io::Result<u64> {
     Ok(hasher.finish())
 }
 
-#[derive(Clone, PartialEq, Serialize, Deserialize)]
-struct ReleaseRecord {
-    version: String,
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct ReleaseRecord {
+    pub(super) version: String,
     /// Of the executable and its declarations. Many programs never change their version, and no
-    /// declaration reveals that a nested field has become required.
+    /// declaration reveals that a nested field has become required. Empty if the release has not passed the
+    /// row check.
     hash: String,
+}
+
+impl ReleaseRecord {
+    /// Without a hash, any record of the same version will do.
+    fn is_in(&self, releases: &[Self]) -> bool {
+        let has_hash = |other: &Self| self.hash.is_empty() || other.hash == self.hash;
+        releases.iter().any(|other| other.version == self.version && has_hash(other))
+    }
 }
 
 /// The program that this node runs.
@@ -56,11 +68,11 @@ pub(super) struct Release {
     record: ReleaseRecord,
     /// By prefix.
     tables: BTreeMap<String, TableInfo>,
-    store: Store,
+    guard: ReleaseGuard,
 }
 
 impl Release {
-    pub(super) fn new(version: &str, schema: &Schema, store: Store) -> Self {
+    pub(super) fn new(schema: &Schema, guard: ReleaseGuard) -> Self {
         // Only the same executable must get the same result, so the algorithm may change.
         let mut hasher = DefaultHasher::new();
         EXECUTABLE_HASH.hash(&mut hasher);
@@ -81,18 +93,41 @@ impl Release {
             }
         }
         let hash = format!("{:016x}", hasher.finish());
-        Self { record: ReleaseRecord { version: version.to_owned(), hash }, tables, store }
+        Self { record: ReleaseRecord { version: guard.version.to_owned(), hash }, tables, guard }
     }
 
-    /// Returns whether this release has passed the row check. If this node's copy says so, it needs no
-    /// quorum. After an error, the check is only repeated.
+    /// Returns a release whose record only gives its version a place in the order.
+    pub(super) fn without_row_check(mut self) -> Self {
+        self.record.hash.clear();
+        self
+    }
+
+    /// Returns whether this release is listed. If this node's copy says so, it needs no quorum. After an
+    /// error, the row check is only repeated.
     pub(super) async fn is_recorded(&self) -> bool {
-        for get in [self.store.get(RELEASES).local(), self.store.get(RELEASES)] {
-            if matches!(get.await, Ok(Some(entry)) if entry.value.contains(&self.record)) {
+        let store = &self.guard.store;
+        for get in [store.get(RELEASES).local(), store.get(RELEASES)] {
+            if matches!(get.await, Ok(Some(entry)) if self.record.is_in(&entry.value)) {
                 return true;
             }
         }
         false
+    }
+
+    /// Records a release that declares no table, if earlier ones are listed, because it counts against
+    /// them too. An application that has never declared a table gets no keys.
+    pub(super) async fn record_without_tables(guard: ReleaseGuard) {
+        wait_until_ready(&guard.node, &["disk"]).await;
+        let has_list = guard.node.upgrade().is_some_and(|node| {
+            let store = node.store.get();
+            store.is_some_and(|store| store.unchecked_view().get(RELEASES.as_str()).is_some())
+        });
+        if has_list {
+            let record = ReleaseRecord { version: guard.version.to_owned(), hash: String::new() };
+            let release = Self { record: record.clone(), tables: BTreeMap::new(), guard };
+            release.write_until_done(Some(record)).await;
+            release.guard.wait_until_stale().await;
+        }
     }
 
     pub(super) fn record_tables_in_background(self) {
@@ -117,8 +152,11 @@ impl Release {
 
     async fn write(&self, record: Option<ReleaseRecord>) -> Result<()> {
         let tables = self.tables.clone();
-        let transaction = self.store.transact(async move |tx| {
-            update_catalog(tx, &tables).await?;
+        let guard = self.guard.clone();
+        let transaction = self.guard.store.transact(async move |tx| {
+            if !guard.is_stale_in(tx).await? {
+                update_catalog(tx, &tables).await?;
+            }
             let Some(record) = record else { return Ok(()) };
             add_release(tx, record).await
         });
@@ -151,16 +189,25 @@ async fn update_catalog(tx: &Transaction, tables: &BTreeMap<String, TableInfo>) 
 
 async fn add_release(tx: &Transaction, record: ReleaseRecord) -> Result<()> {
     let mut releases = none_if_undecodable(tx.get(RELEASES).await)?.unwrap_or_default();
-    if !releases.contains(&record) {
+    if !record.is_in(&releases) {
+        while releases.len() >= RELEASES_MAX {
+            releases.remove(least_needed(&releases));
+        }
         releases.push(record);
-        releases.drain(..releases.len().saturating_sub(RELEASES_MAX));
         tx.replace(RELEASES, &releases);
     }
     Ok(())
 }
 
+/// Returns the position of the oldest rebuild, or else of the oldest version. The first record of a
+/// version is its place in the order, whereas a later one only saves a row check.
+fn least_needed(releases: &[ReleaseRecord]) -> usize {
+    let mut seen = BTreeSet::new();
+    releases.iter().position(|record| !seen.insert(&record.version)).unwrap_or(0)
+}
+
 /// Any client may have overwritten one of these rows.
-fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+pub(super) fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
     result.or_else(|error: Error| match error.code() {
         Code::UnexpectedValue => Ok(None),
         _ => Err(error),

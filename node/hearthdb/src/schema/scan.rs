@@ -213,6 +213,15 @@ impl Report {
         self.node.table_scans.publish(&self.status);
     }
 
+    /// Publishes that a backfill has ended. Nothing would retry its failed rows, so it forgets them.
+    pub(super) fn stop(&mut self) {
+        self.status.state = TableScanState::Stopped;
+        self.status.rows_remaining = 0;
+        self.failures.clear();
+        self.forgotten_failures = 0;
+        self.publish();
+    }
+
     /// Publishes the result of a row check, or removes the check if it has passed.
     pub(super) fn end_check(&mut self) {
         self.status.state = TableScanState::Failed;

@@ -3,6 +3,7 @@
 //! They keep no state in the store, so the status of a cluster comes from its members.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,6 +16,8 @@ use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
 /// The topic of the query that returns a member's [`TableScans::list`] in JSON.
 pub const TOPIC: &str = "table_scans";
+/// The topic of the query that returns a member's [`TableScans::is_stale`] in JSON.
+pub const STALE_TOPIC: &str = "stale_release";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest report of each backfill and row check.
@@ -22,6 +25,7 @@ pub struct TableScans {
     /// By their subjects.
     scans: Mutex<BTreeMap<String, TableScan>>,
     failure: Mutex<Option<String>>,
+    is_stale: AtomicBool,
     remaining: IntGaugeVec,
     changed: IntCounterVec,
     failed: IntGaugeVec,
@@ -33,6 +37,7 @@ impl TableScans {
         Ok(Self {
             scans: Mutex::default(),
             failure: Mutex::default(),
+            is_stale: AtomicBool::new(false),
             remaining: gauge_vec(
                 registry,
                 "hearth_backfill_remaining_rows",
@@ -95,6 +100,16 @@ impl TableScans {
         *self.failure.lock() = failure;
     }
 
+    /// Returns whether two newer versions have followed this node's release, so that it runs no backfill.
+    pub fn is_stale(&self) -> bool {
+        self.is_stale.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`TableScans::is_stale`], and returns whether that is news.
+    pub fn mark_stale(&self) -> bool {
+        !self.is_stale.swap(true, Ordering::Relaxed)
+    }
+
     /// Returns the scans of this node.
     pub fn list(&self) -> Vec<TableScan> {
         let is_held_up = self.failure.lock().is_some();
@@ -129,4 +144,15 @@ pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
     let mut scans = Vec::from_iter(responses.into_iter().flatten().filter_map(parse).flatten());
     scans.sort_by_cached_key(|scan| (scan.subject(), scan.node.clone()));
     scans
+}
+
+/// Returns the names of the members whose release is stale. One that is unreachable, or runs release
+/// 0.6.0, is not among them.
+pub async fn query_stale_members(store: &RaftStore) -> Vec<String> {
+    let query = |(id, name)| async move {
+        let response = store.query_member(id, STALE_TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
+        response.is_ok_and(|json| json == "true").then_some(name)
+    };
+    let names = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
+    names.into_iter().flatten().collect()
 }

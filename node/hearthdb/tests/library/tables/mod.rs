@@ -4,6 +4,7 @@ mod backfills;
 mod edge_cases;
 mod guide;
 mod row_check;
+mod stale_releases;
 
 use hearth::Table;
 use hearth::testing::Cluster;

@@ -69,15 +69,13 @@ async fn a_release_waits_for_unreadable_rows_only_until_it_has_passed() -> Resul
 }
 
 #[tokio::test]
-async fn a_skipped_check_is_not_recorded() -> Result<()> {
+async fn a_skipped_check_is_not_recorded_as_passed() -> Result<()> {
     let mut cluster = start(1, empty_app, &["--skip-row-check"]).await;
     cluster.store(0).put(JSON.key(1), &json!({})).await?;
     cluster.upgrade(new).await.unwrap();
-    let store = cluster.store(0);
-    let catalog = Table::<Value>::new("hearth/");
-    wait_until("the table is recorded", async || store.list(&catalog).count().await.unwrap() > 0)
-        .await;
-    assert_eq!(store.list(&catalog).names().await?, ["tables/users/"]);
+    let own_rows = cluster.store(0).list(Table::<Value>::new("hearth/")).await?;
+    assert_eq!(own_rows[0].value, json!([{"version": "0", "hash": ""}]));
+    assert_eq!(own_rows[1].name, "tables/users/");
     Ok(())
 }
 
