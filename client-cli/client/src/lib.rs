@@ -30,7 +30,7 @@
 //!
 //! let endpoints = vec!["127.0.0.1:8080".parse()?, "127.0.0.1:8081".parse()?];
 //! let store = Client::new(endpoints, Options::default())?.store();
-//! let revision = store.put(GREETING, "hello").if_absent().await?;
+//! let revision = store.insert(GREETING, "hello").await?;
 //! assert_eq!(store.get(GREETING).await?.map(|entry| entry.revision), Some(revision));
 //! # Ok(())
 //! # }

@@ -73,13 +73,14 @@ async fn create(
         // The limit holds for the whole cluster, whichever nodes the client uses.
         let attempts = &ATTEMPTS.key(client.ip());
         match tx.get(attempts).await? {
-            None => tx.put(attempts, &1).ttl(MINUTE),
+            None => tx.insert(attempts, &1).ttl(MINUTE),
             Some(..ATTEMPTS_MAX) => tx.add(attempts, 1),
             Some(_) => return Err(Error::new(Code::Overloaded, "try again in a minute")),
         }
+        // A `Duplicate` would fail the transaction, so the attempt would not count.
         let is_free = tx.get(LINKS.key(&link.name)).await?.is_none();
         if is_free {
-            tx.put(LINKS.key(&link.name), &link.url).ttl(ttl);
+            tx.insert(LINKS.key(&link.name), &link.url).ttl(ttl);
             // If the counter expired first, a click would bring it back without a TTL.
             tx.put(CLICKS.key(&link.name), &0).ttl(ttl.saturating_add(Duration::from_secs(1)));
         }

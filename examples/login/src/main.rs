@@ -39,8 +39,10 @@ async fn sign_up(store: Store, Form(Login { name, password }): Form<Login>) -> R
     let hash = tokio::task::spawn_blocking(hash).await.map_err(Error::internal)?;
     let too_long = |_| Error::new(Code::InvalidBody, "a password may have 71 bytes");
     let user = User { name, password_hash: hash.map_err(too_long)? };
-    match store.put(USERS.key(&user.name), &user).if_absent().await {
-        Err(error) if error.is_conflict() => Err(Error::new(Code::Duplicate, "this name is taken")),
+    match store.insert(USERS.key(&user.name), &user).await {
+        Err(error) if error.code() == Code::Duplicate => {
+            Err(Error::new(Code::Duplicate, "this name is taken"))
+        }
         result => result.map(drop),
     }
 }

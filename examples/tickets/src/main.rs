@@ -85,8 +85,8 @@ fn main() -> ExitCode {
         .serve(router)
         .setup(async |app, (), node| {
             let opera = Show { seats: 60, hold_seconds: 20 };
-            match node.store().put(SHOWS.key("opera"), &opera).if_absent().await {
-                Err(error) if !error.is_conflict() => Err(error.into()),
+            match node.store().insert(SHOWS.key("opera"), &opera).await {
+                Err(error) if error.code() != Code::Duplicate => Err(error.into()),
                 _ => Ok(app),
             }
         })
@@ -133,7 +133,7 @@ async fn sign_up(store: Store, email: String) -> Result<String> {
     }
     let token = format!("{:032x}", rand::random::<u128>());
     let account = Account { email: email.to_lowercase(), token_hash: hash(&token) };
-    match store.put(ACCOUNTS.key(Id::new()), &account).await {
+    match store.insert(ACCOUNTS.key(Id::new()), &account).await {
         Err(error) if error.is_duplicate(BY_EMAIL) => {
             Err(Error::new(Code::Duplicate, "this address is taken"))
         }
@@ -183,7 +183,8 @@ async fn hold(store: Store, buyer: Buyer, Path((show, seat)): Path<(String, u32)
             let detail = format!("a buyer may have {SEATS_PER_BUYER_MAX} seats for a show");
             return Err(Error::new(Code::OutOfBounds, detail));
         }
-        tx.put(TICKETS.key(Id::new()), &ticket).ttl(Duration::from_secs(show.hold_seconds.into()));
+        let hold_time = Duration::from_secs(show.hold_seconds.into());
+        tx.insert(TICKETS.key(Id::new()), &ticket).ttl(hold_time);
         Ok(())
     });
     match held.await {

@@ -110,7 +110,8 @@ pub use {axum, clap, prometheus};
 /// The requests that a [`Store`] returns, with their options.
 pub mod request {
     pub use hearthdb_store::{
-        Add, ByName, ByValue, Delete, Enqueue, Get, List, Put, Selection, TransactionPut, Watch,
+        Add, ByName, ByValue, Delete, Enqueue, Get, Insert, List, Put, Selection, TransactionPut,
+        Watch,
     };
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hearthdb_model::limits::TTL_MS_MAX;
-use hearthdb_store::{Code, Error, Key, Put, Store, Table};
+use hearthdb_store::{Code, Error, Key, Store, Table};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -47,30 +47,39 @@ impl WebSessionStore {
         Self { store: store.current() }
     }
 
-    fn put(&self, record: &Record) -> Put {
-        let remaining = record.expiry_date - OffsetDateTime::now_utc();
-        // A date in the past still has to replace the stored one.
-        let ttl = Duration::try_from(remaining).unwrap_or_default();
-        let ttl = ttl.clamp(Duration::from_millis(1), Duration::from_millis(TTL_MS_MAX));
-        let row = Row { data: record.data.clone(), expires_at: record.expiry_date };
-        self.store.put(key(&record.id), &row).ttl(ttl)
+    async fn insert(&self, record: &Record) -> hearthdb_store::Result<u64> {
+        self.store.insert(key(&record.id), &Row::new(record)).ttl(ttl(record)).await
     }
+}
+
+impl Row {
+    fn new(record: &Record) -> Self {
+        Self { data: record.data.clone(), expires_at: record.expiry_date }
+    }
+}
+
+fn ttl(record: &Record) -> Duration {
+    let remaining = record.expiry_date - OffsetDateTime::now_utc();
+    // A date in the past still has to replace the stored one.
+    let ttl = Duration::try_from(remaining).unwrap_or_default();
+    ttl.clamp(Duration::from_millis(1), Duration::from_millis(TTL_MS_MAX))
 }
 
 #[async_trait]
 impl SessionStore for WebSessionStore {
     async fn create(&self, record: &mut Record) -> Result<()> {
-        let mut created = self.put(record).if_absent().await;
+        let mut created = self.insert(record).await;
         // An ID has 128 random bits, so a second collision is an error.
-        if created.as_ref().is_err_and(Error::is_conflict) {
+        if created.as_ref().is_err_and(|error| error.code() == Code::Duplicate) {
             record.id = Id::default();
-            created = self.put(record).if_absent().await;
+            created = self.insert(record).await;
         }
         created.map(drop).map_err(convert)
     }
 
     async fn save(&self, record: &Record) -> Result<()> {
-        match self.put(record).if_exists().await {
+        let put = self.store.put(key(&record.id), &Row::new(record)).ttl(ttl(record));
+        match put.if_exists().await {
             // After `Ok`, the layer would send the dead ID, which could replace a newer cookie.
             Err(error) if error.is_conflict() => Err(session_store::Error::Backend(
                 "the web session was not saved, because it has expired or been deleted".to_owned(),

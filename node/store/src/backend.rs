@@ -135,6 +135,11 @@ pub trait Attempt: Send + Sync {
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         self.get(key)
     }
+    /// Returns whether an insert should leave its check to the commit, and not read its key. The commit
+    /// must then take a key without a revision as absent, whatever the snapshot has.
+    fn skips_insert_reads(&self) -> bool {
+        false
+    }
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
     /// Reads the record of an exactly-once request. The commit then requires that there is none.

@@ -93,6 +93,16 @@ impl Error {
             .misuse()
     }
 
+    /// Returns the error for an insert of a `key` that exists.
+    pub(crate) fn duplicate_key(key: &str) -> Self {
+        let mut error = Self::new(Code::Duplicate, "a row with this key already exists");
+        error.0.private_detail = Some(format!(
+            "insert: {key:?} already exists. Choose another key, or use put to replace the row"
+        ));
+        error.0.key = Some(key.to_owned());
+        error
+    }
+
     /// Keeps the detail from the client, as is necessary if it may name a key.
     #[doc(hidden)]
     #[must_use]
@@ -139,8 +149,8 @@ impl Error {
         self.private()
     }
 
-    /// Returns the whole key of an entry whose name or value cannot be decoded. The code is then
-    /// [`Code::UnexpectedValue`].
+    /// Returns the whole key of an entry that cannot be decoded ([`Code::UnexpectedValue`]), or that has
+    /// refused an insert ([`Code::Duplicate`]). A duplicate in a unique index has none.
     pub fn key(&self) -> Option<&str> {
         self.0.key.as_deref()
     }

@@ -51,7 +51,7 @@ pub use transaction::enqueue::Enqueue;
 pub use transaction::live::QueryResult;
 pub use transaction::{Transaction, TransactionPut};
 pub use watch::{Events, Watch};
-pub use write::{Add, Delete, Put};
+pub use write::{Add, Delete, Insert, Put};
 
 /// The replicated key-value store. Values are JSON. Cloning it is cheap.
 ///
@@ -71,7 +71,7 @@ pub use write::{Add, Delete, Put};
 /// # async fn main() -> Result<(), hearth::BoxError> {
 /// # let cluster = hearth::testing::Cluster::start(1, || hearth::App::new("doc", "0")).await?;
 /// # let store = cluster.store(0);
-/// let revision = store.put(LINKS.key("home"), "https://example.com").await?;
+/// let revision = store.insert(LINKS.key("home"), "https://example.com").await?;
 /// let entry = store.get(LINKS.key("home")).await?.ok_or("no such link")?;
 /// assert_eq!((entry.value.as_str(), entry.revision), ("https://example.com", revision));
 ///
@@ -81,7 +81,7 @@ pub use write::{Add, Delete, Put};
 /// ```
 ///
 /// TTLs follow the leader's clock. A key never expires early, but it exists for reads and conditions
-/// until the leader deletes it, normally within a second. A key with a TTL that is put `if_absent`
+/// until the leader deletes it, normally within a second. A key with a TTL that is [inserted](Store::insert)
 /// is therefore a lease.
 ///
 /// # As an extractor

@@ -14,6 +14,19 @@ use crate::value::encode;
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
 impl Store {
+    /// Adds a row, like `INSERT` in SQL. The result is the revision of the write, a `u64`.
+    ///
+    /// Fails with [`Code::Duplicate`] if the key exists, and [`Error::key`] then returns it. The other
+    /// errors are those of [`Store::put`].
+    pub fn insert<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Insert
+    where
+        T: Borrow<V> + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        let entry = key.into().into_text().and_then(|key| Ok((key, encode::<T, V>(value)?)));
+        Insert { store: self.clone(), entry, ttl: None }
+    }
+
     /// Sets a key to a value of up to 1.5 MiB of JSON, and removes any earlier TTL. The result is
     /// the revision of the write, a `u64`.
     ///
@@ -83,6 +96,38 @@ fn sole_condition(
     }
 }
 
+/// A request from [`Store::insert`].
+#[derive(Debug)]
+#[must_use = "a request does nothing until it is awaited"]
+pub struct Insert {
+    store: Store,
+    entry: Result<(String, Bytes)>,
+    ttl: Option<Duration>,
+}
+
+impl Insert {
+    /// Makes the key expire after `ttl`, from 1 ms to 100 years.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl: Some(ttl), ..self }
+    }
+}
+
+impl IntoFuture for Insert {
+    type Output = Result<u64>;
+    type IntoFuture = BoxFuture<'static, Self::Output>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let (key, value) = self.entry?;
+            let expiry = self.ttl.map(ttl_ms).transpose()?.map_or(Expiry::Never, Expiry::TtlMs);
+            let only_if = Some(Condition::Absent);
+            let write = Write::Put { key: key.clone(), value, expiry, only_if };
+            let written = self.store.write(write).await?;
+            if written.is_conflict { Err(Error::duplicate_key(&key)) } else { Ok(written.revision) }
+        })
+    }
+}
+
 /// A request from [`Store::put`]. It may have one condition. If that does not hold, it fails with an
 /// error that [`is_conflict`](Error::is_conflict).
 #[derive(Debug)]
@@ -114,6 +159,7 @@ impl Put {
     }
 
     /// Writes only if the key does not exist.
+    #[deprecated(note = "use `Store::insert`, which fails with `Code::Duplicate`")]
     pub fn if_absent(self) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Absent), ..self }
     }

@@ -26,6 +26,7 @@ struct RemoteAttempt {
     /// The keys that were read and have no TTL or session, so that a put has nothing to keep.
     without_expiry: Mutex<HashSet<String>>,
     turn: Option<Turn>,
+    is_first: bool,
 }
 
 pub(super) async fn begin(store: Arc<RemoteStore>, progress: Progress) -> Box<dyn Attempt> {
@@ -35,6 +36,7 @@ pub(super) async fn begin(store: Arc<RemoteStore>, progress: Progress) -> Box<dy
         store,
         without_expiry: Mutex::default(),
         turn,
+        is_first: progress.conflicts == 0,
     })
 }
 
@@ -47,6 +49,12 @@ impl Attempt for RemoteAttempt {
             }
             Ok(value.map(|it| backend::entry((), it.bytes, it.revision, it.expires_in)))
         })
+    }
+
+    /// Each read is a request, and most inserts succeed. After a conflict, only a read tells a duplicate
+    /// from another cause.
+    fn skips_insert_reads(&self) -> bool {
+        self.is_first
     }
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {

@@ -8,7 +8,7 @@
 //! const LINKS: Table<String> = Table::new("links/");
 //!
 //! let store = client.store();
-//! store.put(LINKS.key("home"), "https://example.com").if_absent().await?;
+//! store.insert(LINKS.key("home"), "https://example.com").await?;
 //! let link = store.get(LINKS.key("home")).await?;
 //! # Ok(())
 //! # }
@@ -33,8 +33,9 @@ use hearthdb_store::backend::{
 };
 pub use hearthdb_store::{
     Add, Argument, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error, Event,
-    Events, Get, Id, Index, Key, List, Name, NamePart, NamePrefix, Outcome, Put, QueryResult,
-    Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut, Watch,
+    Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome, Put,
+    QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut,
+    Watch,
 };
 
 use crate::client::Client;

@@ -297,7 +297,7 @@ async fn a_response_names_no_key_and_the_log_does() {
     let router = Router::new()
         .route("/value", get(async |store: Store| store.list(SESSIONS).await.map(drop)))
         .route("/name", get(async |store: Store| store.list(BY_NUMBER).await.map(drop)))
-        .route("/absent", get(async |store: Store| store.put(TEXT, "").if_absent().await.map(drop)))
+        .route("/absent", get(async |store: Store| store.insert(TEXT, "").await.map(drop)))
         .route("/sum", get(sum))
         .route("/limit", get(too_large));
     logs::collect();
@@ -309,7 +309,7 @@ async fn a_response_names_no_key_and_the_log_does() {
         ("/sum", 500, Some("s3cret")),
         ("/limit", 500, Some("Divide it")),
         // This is below the level that the tests collect.
-        ("/absent", 412, None),
+        ("/absent", 409, None),
     ] {
         let id = format!("visit{path}");
         let visitor = client(&cluster, 0);

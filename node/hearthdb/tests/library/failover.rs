@@ -10,7 +10,7 @@ use hearth::testing::Cluster;
 use hearth::{Key, Result, Store, Table};
 use tokio::time::{sleep, timeout};
 
-use crate::backends::remote;
+use crate::backends::{remote, write};
 use crate::{api, config, empty_app, start, wait_until};
 
 const COUNTS: Table<i64> = Table::new("counts/");
@@ -29,7 +29,9 @@ async fn write_round(store: &Store, writer: &str, round: i64) -> Result<()> {
     let (own, flag) = (&COUNTS.key(writer), &COUNTS.key(format!("{writer}/flag")));
     assert_eq!(store.add(own, 1).await?, 2 * round + 1);
     assert_eq!(store.update(own, |it| Ok(it.unwrap() + 1)).await?, 2 * round + 2);
-    store.put(flag, &round).if_absent().await?;
+    store.insert(flag, &round).await?;
+    assert!(store.delete(flag).await?);
+    write(store, |tx| _ = tx.insert(flag, &round)).await?;
     assert!(store.delete(flag).await?);
     Ok(())
 }
@@ -97,7 +99,7 @@ async fn idempotency_table_does_not_grow_with_the_writes() {
     }
     // The concurrent tests of this process share its sequences.
     let keys = api(&cluster, 0).metric("hearth_store_idempotency_keys").await.unwrap();
-    assert!((1..250).contains(&keys), "{keys} keys after 640 writes");
+    assert!((1..250).contains(&keys), "{keys} keys after 960 writes");
 }
 
 #[tokio::test]

@@ -103,7 +103,7 @@ async fn errors_after_a_write_do_not_deny_it() {
         match &*step {
             "write" => drop(store.put(VALUES.key("a"), "").await?),
             "shared" => drop(shared.put(VALUES.key("a"), "").await?),
-            "conflict" => drop(store.put(VALUES.key("a"), "").if_absent().await.unwrap_err()),
+            "conflict" => drop(store.insert(VALUES.key("a"), "").await.unwrap_err()),
             _ => {}
         }
         match &*error {

@@ -29,12 +29,14 @@ async fn single_keys(store: Store) -> Result<()> {
     let key = &TEXTS.key("../a b?%2F");
     assert_eq!(store.get(key).await?, None);
     assert_fails(store.put(key, "x").if_exists().await, Code::PreconditionFailed, "does not exist");
-    let revision = store.put(key, "one").if_absent().await?;
+    let revision = store.insert(key, "one").await?;
     let entry = store.get(key).await?.unwrap();
     assert_eq!((&*entry.name, &*entry.value), ("../a b?%2F", "one"));
     assert_eq!((entry.revision, entry.expires_in), (revision, None));
     assert_eq!(store.get(key).local().await?, Some(entry));
-    assert_fails(store.put(key, "x").if_absent().await, Code::PreconditionFailed, "already exists");
+    #[allow(deprecated, reason = "it must still work")]
+    let if_absent = store.put(key, "x").if_absent();
+    assert_fails(if_absent.await, Code::PreconditionFailed, "already exists");
     for stale in [0, revision + 1] {
         assert!(store.put(key, "x").if_revision(stale).await.unwrap_err().is_conflict());
         assert!(store.delete(key).if_revision(stale).await.unwrap_err().is_conflict());
@@ -188,7 +190,7 @@ async fn invalid_input(store: Store) -> Result<()> {
     assert_fails(store.put(key, &"x".repeat(1536 << 10)).await, Code::BodyTooLarge, "limit");
     assert_fails(store.put(key, "").ttl(Duration::ZERO).await, Code::InvalidParameter, "ttl");
     for contradictory in [
-        store.put(key, "").if_revision(1).if_absent().await.map(drop),
+        store.put(key, "").if_revision(1).if_exists().await.map(drop),
         store.put(key, "").ttl(HOUR).keep_ttl().await.map(drop),
         store.put(key, "").keep_ttl().ttl(HOUR).await.map(drop),
         store.delete(key).if_revision(1).if_revision(2).await.map(drop),

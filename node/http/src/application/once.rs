@@ -35,7 +35,7 @@ use crate::application::{Exchange, Principal};
 ///     # let user = "ann";
 ///     once.transact(user, async |tx| {
 ///         let id = Id::new();
-///         tx.put(ORDERS.key(id), &item);
+///         tx.insert(ORDERS.key(id), &item);
 ///         Ok(id)
 ///     })
 ///     .await

@@ -41,8 +41,8 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// # let store = cluster.store(0);
 ///
 /// let ann = User { email: "ann@example.com".into(), city: "Oslo".into(), age: 34 };
-/// store.put(USERS.key(1), &ann).await?;
-/// assert!(store.put(USERS.key(2), &ann).await.is_err_and(|it| it.is_duplicate(BY_EMAIL)));
+/// store.insert(USERS.key(1), &ann).await?;
+/// assert!(store.insert(USERS.key(2), &ann).await.is_err_and(|it| it.is_duplicate(BY_EMAIL)));
 ///
 /// assert!(store.list(BY_EMAIL.equal("ann@example.com")).first().await?.is_some());
 /// assert_eq!(store.list(BY_CITY.within("Oslo")).range(30..40).names().await?, [1]);

@@ -35,7 +35,7 @@ impl Store {
     /// # let store = cluster.store(0);
     /// let mut counts = store.live(async |tx| tx.list(ORDERS).count().await).await?;
     /// assert_eq!(counts.try_next().await?.unwrap().value, 0);
-    /// store.put(ORDERS.key("first"), "tea").await?;
+    /// store.insert(ORDERS.key("first"), "tea").await?;
     /// assert_eq!(counts.try_next().await?.unwrap().value, 1);
     /// # Ok(()) }
     /// ```

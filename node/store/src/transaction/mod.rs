@@ -74,6 +74,22 @@ impl Transaction {
         List::new(self, rows.into())
     }
 
+    /// Adds a row, like `INSERT` in SQL. This counts as one read and one write.
+    ///
+    /// The whole transaction fails with [`Code::Duplicate`](crate::Code::Duplicate) if the key exists at
+    /// this point, after the closure's earlier writes and deletes. As with a unique index, match the
+    /// result of [`Store::transact`](crate::Store::transact). To do something else instead, get the key first.
+    pub fn insert<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
+    where
+        T: Borrow<V> + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        let key = key.into().into_text();
+        let json = encode::<T, V>(value);
+        self.write(|writes| writes.insert(key.clone()?, json?));
+        TransactionPut { tx: self, key: key.unwrap_or_default(), previous_expiry: Expiry::Never }
+    }
+
     /// Sets a key. Like [`Store::put`](crate::Store::put), this replaces the row and its TTL, unless
     /// the transaction has read the row.
     ///
@@ -139,6 +155,16 @@ impl Transaction {
         self.writes.lock().check().map(|()| count)
     }
 
+    /// Makes the reads that the closure's writes have put off, so that they need no `await`.
+    async fn complete_writes(&self) {
+        let inserted = self.writes.lock().take_inserted();
+        let result = self.snapshot.require_absent(inserted).await;
+        self.write(|_| result);
+        if self.writes.lock().has_job_requests() {
+            self.write_jobs().await;
+        }
+    }
+
     /// Returns the number of writes so far, or the error of an invalid one.
     pub(crate) fn write_count(&self) -> Result<usize> {
         let writes = self.writes.lock();
@@ -195,7 +221,7 @@ impl fmt::Debug for Transaction {
     }
 }
 
-/// The options of a [`Transaction::put`]. The put takes effect without them too.
+/// The options of a [`Transaction::put`] or [`Transaction::insert`]. The write takes effect without them too.
 #[derive(Debug)]
 pub struct TransactionPut<'a> {
     tx: &'a Transaction,

@@ -81,6 +81,8 @@ impl Store {
     ///
     /// # Errors
     /// Besides those of `body` and of [any call](Store#errors):
+    /// - [`Code::Duplicate`] if the key of an [insert](Transaction::insert) exists, or a unique index
+    ///   refuses a row.
     /// - [`Code::BodyTooLarge`] if `body` reads more than 64 MiB, or if it writes and exceeds 1,000
     ///   keys and lists read, 1,000 writes, 2 MiB, or 100,000 keys in deleted ranges.
     /// - [`Code::Overloaded`] if one run of `body` takes five seconds, or after ten seconds of
@@ -135,10 +137,10 @@ impl Store {
             let tx = Transaction::new(Arc::clone(backend).begin(progress.clone()).await?);
             let started = Instant::now();
             let mut result = tx.run(body.clone()).await;
-            if matches!(result, Some(Ok(Ok(_)))) && tx.writes.lock().has_job_requests() {
+            if matches!(result, Some(Ok(Ok(_)))) && tx.writes.lock().is_incomplete() {
                 tokio::select! {
                     biased;
-                    () = Box::pin(tx.write_jobs()) => {}
+                    () = Box::pin(tx.complete_writes()) => {}
                     () = tx.snapshot.abandoned() => result = None,
                 }
             }

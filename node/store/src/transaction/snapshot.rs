@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use hearthdb_api::cluster::ClusterClock;
 use hearthdb_model::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
@@ -25,6 +26,8 @@ use crate::{Code, Entry, Error, Result};
 const READ_OVERHEAD_BYTES: usize = 128;
 /// Maximum number of keys and ranges that an error names.
 const NAMED_READS_MAX: usize = 3;
+/// Maximum number of inserted keys that are read at once. For a client, each is a request.
+const CONCURRENT_READS_MAX: usize = 16;
 
 /// The store as an attempt sees it, without the attempt's own writes.
 pub(super) struct Snapshot {
@@ -117,6 +120,22 @@ impl Snapshot {
         let read = KeyRead { entry: entry.clone(), is_returned: false };
         self.reads.lock().keys.entry(key.to_owned()).or_insert(read);
         Ok(entry)
+    }
+
+    /// Fails with [`Code::Duplicate`] if one of `keys` exists, and records that they must stay absent. The
+    /// closure must have returned, because this may record a key as absent without reading it.
+    pub(super) async fn require_absent(&self, mut keys: Vec<String>) -> Result<()> {
+        if self.attempt.skips_insert_reads() {
+            keys.retain(|key| !self.reads.lock().assume_absent(key));
+        }
+        for keys in keys.chunks(CONCURRENT_READS_MAX) {
+            let reads = Vec::from_iter(keys.iter().map(|key| self.get(key)));
+            let entries = try_join_all(reads).await?;
+            if let Some(position) = entries.iter().position(Option::is_some) {
+                return Err(Error::duplicate_key(&keys[position]));
+            }
+        }
+        Ok(())
     }
 
     /// Reads a key with [`Attempt::get_job_row`]. The closure must have returned, or it could get the
@@ -280,16 +299,34 @@ impl Snapshot {
 }
 
 impl Reads {
+    /// Returns whether a range that was read includes `key`. A commit then validates only the range.
+    fn has_range_with(&self, key: &str) -> bool {
+        self.ranges.keys().any(|range| range.index.is_none() && range.contains(key))
+    }
+
+    /// Makes the commit require that `key` is absent. Returns false if it was read, or is in a range.
+    fn assume_absent(&mut self, key: &str) -> bool {
+        let is_unread = !self.keys.contains_key(key) && !self.has_range_with(key);
+        if is_unread {
+            self.keys.insert(key.to_owned(), KeyRead { entry: None, is_returned: false });
+        }
+        is_unread
+    }
+
     fn into_read_set(self) -> ReadSet {
         let keys = self.keys.into_iter().map(|(key, read)| (key, read.revision()));
         ReadSet { keys: keys.collect(), ranges: self.ranges.into_iter().collect() }
     }
 
-    fn into_commit(self, operations: Vec<Operation>, enqueued: BTreeSet<String>) -> Result<Commit> {
+    fn into_commit(
+        mut self,
+        operations: Vec<Operation>,
+        enqueued: BTreeSet<String>,
+    ) -> Result<Commit> {
         let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
         check_reads(self.ranges.len())?;
-        let keys: Vec<_> = (self.keys.into_iter())
-            .filter(|(key, _)| !self.ranges.keys().any(|it| it.index.is_none() && it.contains(key)))
+        let keys: Vec<_> = (std::mem::take(&mut self.keys).into_iter())
+            .filter(|(key, _)| !self.has_range_with(key))
             .map(|(key, read)| (key, read.revision()))
             .collect();
         check_reads(keys.len() + self.ranges.len())?;

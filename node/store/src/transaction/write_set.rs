@@ -58,6 +58,8 @@ pub(super) struct WriteSet {
     pub(super) count: usize,
     /// Whether the closure has called a method that writes, even one that found nothing to change.
     pub(super) has_called_write: bool,
+    /// The inserted keys that must be absent from the snapshot, and have not been checked yet.
+    inserted: Vec<String>,
     /// The enqueues and cancellations that have no changes yet, in order.
     job_requests: Vec<JobRequest>,
     /// Their number of writes, and the size of their payloads.
@@ -146,6 +148,26 @@ impl WriteSet {
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
         self.check_limits()
+    }
+
+    /// Adds a put, unless an earlier write has created its key.
+    pub(super) fn insert(&mut self, key: String, value: Bytes) -> Result<()> {
+        self.check()?;
+        match self.change(&key) {
+            Some(Change::Put(..) | Change::Add(_)) => return Err(Error::duplicate_key(&key)),
+            Some(Change::Delete) => {}
+            None => self.inserted.push(key.clone()),
+        }
+        self.push(key, Change::Put(value, Expiry::Never))
+    }
+
+    pub(super) fn take_inserted(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.inserted)
+    }
+
+    /// Returns whether the writes are valid so far, but need reads before they can be committed.
+    pub(super) fn is_incomplete(&self) -> bool {
+        self.error.is_none() && (!self.inserted.is_empty() || self.has_job_requests())
     }
 
     pub(super) fn push_job_request(&mut self, request: JobRequest) -> Result<()> {

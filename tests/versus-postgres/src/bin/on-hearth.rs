@@ -86,7 +86,7 @@ async fn by_id(store: Store, Path(id): Path<i64>) -> Result<Json<Post>> {
 
 async fn insert(store: Store, Json(post): Json<Post>) -> Result<Json<i64>> {
     let id = new_id();
-    store.put(POSTS.key(id), &post).if_absent().await?;
+    store.insert(POSTS.key(id), &post).await?;
     Ok(Json(id))
 }
 

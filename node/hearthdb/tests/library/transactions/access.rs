@@ -2,7 +2,7 @@
 
 use axum::Router;
 use axum::routing::get;
-use hearth::{Code, Result, Role, Store, Table, Transaction};
+use hearth::{Code, Id, Result, Role, Store, Table, Transaction};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -11,7 +11,7 @@ use crate::roles::{TOKENS, token};
 use crate::{api, client, serving, start};
 
 const READS: [&str; 4] = ["get", "list", "names", "count"];
-const WRITES: [&str; 4] = ["put", "add", "delete", "delete_range"];
+const WRITES: [&str; 5] = ["insert", "put", "add", "delete", "delete_range"];
 
 async fn call(tx: &Transaction, method: &str, prefix: &'static str) -> Result<()> {
     let table = Table::<i64>::new(prefix);
@@ -20,6 +20,7 @@ async fn call(tx: &Transaction, method: &str, prefix: &'static str) -> Result<()
         "list" => _ = tx.list(table).await?,
         "names" => _ = tx.list(table).names().await?,
         "count" => _ = tx.list(table).count().await?,
+        "insert" => _ = tx.insert(table.key(Id::new()), &1),
         "put" => _ = tx.put(table.key("a"), &1),
         "add" => tx.add(table.key("a"), 1),
         "delete" => tx.delete(table.key("a")),
@@ -43,7 +44,7 @@ async fn every_method_needs_its_permission() {
         for store in [stores.recv().await.unwrap(), remote_as(&cluster, 0, Some(token))] {
             // The second table contains the permitted prefix, and more.
             for prefix in ["app/", "app", "other/"] {
-                for method in [READS, WRITES].concat() {
+                for method in READS.into_iter().chain(WRITES) {
                     own.put(all.within(prefix).key("a"), &0).await.unwrap();
                     let before = own.list(all).await.unwrap();
                     let result = store.transact(async |tx| {

@@ -4,6 +4,7 @@ mod access;
 mod contention;
 #[cfg(feature = "etcd")]
 mod import;
+mod inserts;
 mod isolation;
 mod limits;
 mod model;
