@@ -47,7 +47,8 @@ use crate::{Code, Error, Result, value};
 /// The top-level fields of a row are its *columns*. A put replaces the row and its TTL, unless its
 /// transaction has read the row. Then it is an *update*, which keeps the TTL, each column that `T` does
 /// not know, and the stored JSON of each column that has not changed. An old version of a program
-/// therefore does not erase the columns of a new one.
+/// therefore does not erase the columns of a new one. A put with [`if_revision`](crate::Put::if_revision)
+/// keeps the same columns, but not the TTL.
 ///
 /// A changed column is stored exactly as it was given, like a `jsonb` in PostgreSQL. It loses the
 /// nested fields and variants that `T` does not know, and the process logs a warning. A column that

@@ -1,6 +1,7 @@
 //! Writes of one key.
 
 use std::borrow::Borrow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +12,8 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Condition, Expiry, Write, Written};
 use crate::value::encode;
+use crate::value::loss::DroppedFields;
+use crate::value::update::EncodedRow;
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
 impl Store {
@@ -30,15 +33,17 @@ impl Store {
     /// Sets a key to a value of up to 1.5 MiB of JSON, and removes any earlier TTL. The result is
     /// the revision of the write, a `u64`.
     ///
-    /// This replaces the whole row. To change a part of it, use [`Store::update`].
+    /// This replaces the whole row, except with [`Put::if_revision`]. To change a part of it, use
+    /// [`Store::update`].
     ///
     /// Fails with [`Code::InvalidBody`] if the value would not read back, such as a NaN.
     pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Put
     where
-        T: Borrow<V> + DeserializeOwned,
+        T: Borrow<V> + Serialize + DeserializeOwned,
         V: Serialize + ?Sized,
     {
-        let entry = key.into().into_text().and_then(|key| Ok((key, encode::<T, V>(value)?)));
+        let key = key.into().into_text();
+        let entry = key.and_then(|key| Ok((key, EncodedRow::new::<T, V>(value)?)));
         Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None) }
     }
 
@@ -66,14 +71,36 @@ impl Store {
     ) -> Result<Written> {
         let condition = only_if.map(|condition| (key.clone(), condition));
         let written = self.write(write(key)).await?;
-        let detail = match condition.filter(|_| written.is_conflict) {
-            None => return Ok(written),
-            Some((key, Condition::Absent)) => format!("{key:?} already exists"),
-            Some((key, Condition::Exists)) => format!("{key:?} does not exist"),
-            Some((key, Condition::Revision(it))) => format!("{key:?} does not have revision {it}"),
-        };
-        Err(Error::new(Code::PreconditionFailed, detail).private())
+        match condition.filter(|_| written.is_conflict) {
+            None => Ok(written),
+            Some((key, condition)) => Err(conflict(&key, condition)),
+        }
     }
+
+    /// Returns the JSON that `key` has at `revision`. Fails with a conflict if it has another.
+    async fn read_revision(&self, key: &str, revision: u64) -> Result<Bytes> {
+        let backend = self.backend()?;
+        // The node's own copy needs no round trip, and the write finds out if it is stale. Any error
+        // that matters recurs below.
+        if let Ok(Some(entry)) = backend.get(key.to_owned(), true).await
+            && entry.revision == revision
+        {
+            return Ok(entry.value);
+        }
+        match Arc::clone(backend).current().get(key.to_owned(), false).await? {
+            Some(entry) if entry.revision == revision => Ok(entry.value),
+            _ => Err(conflict(key, Condition::Revision(revision))),
+        }
+    }
+}
+
+fn conflict(key: &str, condition: Condition) -> Error {
+    let detail = match condition {
+        Condition::Absent => format!("{key:?} already exists"),
+        Condition::Exists => format!("{key:?} does not exist"),
+        Condition::Revision(revision) => format!("{key:?} does not have revision {revision}"),
+    };
+    Error::new(Code::PreconditionFailed, detail).private()
 }
 
 /// Returns a TTL in milliseconds, rounded up.
@@ -134,7 +161,7 @@ impl IntoFuture for Insert {
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Put {
     store: Store,
-    entry: Result<(String, Bytes)>,
+    entry: Result<(String, EncodedRow)>,
     expiry: Result<Expiry>,
     only_if: Result<Option<Condition>>,
 }
@@ -170,6 +197,10 @@ impl Put {
     }
 
     /// Writes only if the key exists and has this [`revision`](crate::Entry::revision).
+    ///
+    /// That proves a read, so the put is an [update](crate::Table#updates), which keeps the columns that
+    /// the type does not know. It reads the row again for that. Unlike in a transaction, it still removes
+    /// the TTL, unless you add [`Put::keep_ttl`].
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }
@@ -181,9 +212,25 @@ impl IntoFuture for Put {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let ((key, value), expiry, only_if) = (self.entry?, self.expiry?, self.only_if?);
+            let ((key, row), expiry, only_if) = (self.entry?, self.expiry?, self.only_if?);
+            let type_name = row.type_name;
+            let (value, lossy_column) = match only_if {
+                Some(Condition::Revision(revision)) => {
+                    let update = row.update(&self.store.read_revision(&key, revision).await?)?;
+                    (update.json, update.lossy_column)
+                }
+                _ => (row.json, None),
+            };
+            let loss =
+                lossy_column.map(|column| DroppedFields { key: key.clone(), column, type_name });
             let write = |key| Write::Put { key, value, expiry, only_if };
-            Ok(self.store.write_key((key, only_if), write).await?.revision)
+            let result = self.store.write_key((key, only_if), write).await;
+            let is_refused =
+                result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied);
+            if let Some(loss) = loss.filter(|_| !is_refused) {
+                loss.warn();
+            }
+            Ok(result?.revision)
         })
     }
 }
@@ -198,7 +245,7 @@ pub struct Delete {
 }
 
 impl Delete {
-    /// See [`Put::if_revision`].
+    /// Deletes only if the key exists and has this [`revision`](crate::Entry::revision).
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }

@@ -9,7 +9,6 @@ pub(crate) mod enqueue;
 mod index_scan;
 mod job_request;
 pub(crate) mod live;
-mod loss;
 mod once;
 pub(crate) mod run;
 mod scan;
@@ -28,9 +27,9 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Expiry, KeyRange};
 use crate::name::bounded;
-use crate::transaction::loss::DroppedFields;
 use crate::transaction::snapshot::Snapshot;
 use crate::transaction::write_set::{Change, WriteSet};
+use crate::value::loss::DroppedFields;
 use crate::value::update::update;
 use crate::value::{decode, encode};
 use crate::write::ttl_ms;

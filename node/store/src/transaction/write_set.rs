@@ -11,7 +11,7 @@ use hearthdb_model::limits::{
 
 use crate::backend::{self, Expiry, KeyRange, Operation};
 use crate::transaction::job_request::JobRequest;
-use crate::transaction::loss::DroppedFields;
+use crate::value::loss::DroppedFields;
 use crate::{Code, Entry, Error, Result};
 
 /// The combined effect of the writes of one key.

@@ -2,6 +2,7 @@
 
 pub(crate) mod canonical;
 mod difference;
+pub(crate) mod loss;
 #[cfg(test)]
 mod tests;
 pub(crate) mod update;

@@ -1,4 +1,4 @@
-//! The put of a row that the transaction has read.
+//! The put of a row that its writer has read.
 //!
 //! The top-level fields of a row are its *columns*. An update writes the columns that it changes as they
 //! were given, and keeps the stored JSON of the others. It never merges within a column.
@@ -45,7 +45,49 @@ where
     T: DeserializeOwned + Serialize + Borrow<V>,
     V: Serialize + ?Sized,
 {
-    let given = Update { json: encode::<T, V>(value)?, lossy_column: None };
+    update_with::<T>(stored, encode::<T, V>(value)?, &|| {
+        encode_marked(value).map_err(Error::internal)
+    })
+}
+
+type MarkedEncoder<'a> = &'a dyn Fn() -> Result<String>;
+
+/// A value that may yet become an [`update`]. Its JSON alone would not do, because decoding that loses
+/// the computed fields.
+#[derive(Debug)]
+pub(crate) struct EncodedRow {
+    pub json: Bytes,
+    pub type_name: &'static str,
+    marked: Result<String>,
+    update: fn(&[u8], Bytes, MarkedEncoder<'_>) -> Result<Update>,
+}
+
+impl EncodedRow {
+    pub(crate) fn new<T, V>(value: &V) -> Result<Self>
+    where
+        T: DeserializeOwned + Serialize + Borrow<V>,
+        V: Serialize + ?Sized,
+    {
+        Ok(Self {
+            json: encode::<T, V>(value)?,
+            type_name: type_name::<T>(),
+            marked: encode_marked(value).map_err(Error::internal),
+            update: update_with::<T>,
+        })
+    }
+
+    /// Like [`update`].
+    pub(crate) fn update(self, stored: &[u8]) -> Result<Update> {
+        (self.update)(stored, self.json, &|| self.marked.clone())
+    }
+}
+
+fn update_with<T: DeserializeOwned + Serialize>(
+    stored: &[u8],
+    json: Bytes,
+    marked: MarkedEncoder<'_>,
+) -> Result<Update> {
+    let given = Update { json, lossy_column: None };
     let Ok(old) = serde_json::from_slice::<T>(stored) else { return Ok(given) };
     // The common case ends here: the type writes exactly what it has read.
     if canonical::encode(&old).is_ok_and(|known| known.json.as_bytes() == stored) {
@@ -53,7 +95,7 @@ where
     }
     let Ok(stored) = str::from_utf8(stored.trim_ascii()) else { return Ok(given) };
     let Ok(known) = encode_marked(&old) else { return Ok(given) };
-    let new = encode_marked(value).map_err(Error::internal)?;
+    let new = marked()?;
     let json = str::from_utf8(&given.json).map_err(Error::internal)?;
     let mut row = StoredRow {
         json: stored,

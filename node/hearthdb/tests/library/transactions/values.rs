@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::{ROWS, fill};
-use crate::backends::{assert_fails, on_both, write};
+use crate::backends::{assert_fails, on_both, remote, write};
+use crate::{empty_app, logs, on_stale_follower, start};
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-on_both!(ttls, unknown_fields, undecodable_value);
+on_both!(ttls, unknown_fields, put_with_a_revision, undecodable_value);
 
 async fn ttls(store: Store) -> Result<()> {
     write(&store, |tx| (0..12_u64).for_each(|row| tx.put(ROWS.key(row), &0).ttl(HOUR))).await?;
@@ -83,6 +84,83 @@ async fn unknown_fields(store: Store) -> Result<()> {
     store.put(NEW, &json!({"visits": 0, "email": "unknown"})).await?;
     write(&store, |tx| _ = tx.put(OLD.key("ann"), &User { visits: 3, bio: None })).await?;
     assert_eq!(stored().await, json!({"visits": 3}), "a put without a read replaces the row");
+    Ok(())
+}
+
+#[derive(Serialize, Deserialize)]
+struct OldAccount {
+    balance: u32,
+    #[serde(skip_deserializing)]
+    is_rich: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    bio: Option<String>,
+}
+
+const OLD_ACCOUNT: Key<OldAccount> = Key::new("account");
+const ACCOUNT: Key<Value> = Key::new("account");
+const PAID: OldAccount = OldAccount { balance: 9, is_rich: true, bio: None };
+
+async fn put_with_a_revision(store: Store) -> Result<()> {
+    let stored = async || store.get(ACCOUNT).await.unwrap().unwrap();
+    let banned = json!({"balance": 0, "is_rich": false, "bio": "known", "is_banned": true});
+    let updated = json!({"balance": 9, "is_rich": true, "is_banned": true});
+    let first = store.put(ACCOUNT, &banned).ttl(HOUR).await?;
+    let second = store.put(OLD_ACCOUNT, &PAID).if_revision(first).keep_ttl().await?;
+    assert!(stored().await.value == updated && stored().await.expires_in.is_some());
+    let third = store.put(OLD_ACCOUNT, &PAID).if_revision(second).await?;
+    assert!(stored().await.value == updated && stored().await.expires_in.is_none());
+
+    for other in [first, third + 1] {
+        let put = store.put(OLD_ACCOUNT, &PAID).if_revision(other).await;
+        assert_fails(put, Code::PreconditionFailed, "does not have revision");
+    }
+    // A type that knows every column can remove one.
+    store.put(ACCOUNT, &json!({"balance": 1})).if_revision(third).await?;
+    assert_eq!(stored().await.value, json!({"balance": 1}));
+
+    store.put(ACCOUNT, &banned).await?;
+    store.put(OLD_ACCOUNT, &PAID).if_exists().await?;
+    assert_eq!(stored().await.value, json!({"balance": 9, "is_rich": true}));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_put_keeps_the_columns_of_a_revision_that_its_node_lacks() -> Result<()> {
+    let cluster = start(3, empty_app, &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let current = cluster.store(leader);
+    for stale in [cluster.store(follower), remote(&cluster, follower)] {
+        current.put(ACCOUNT, &json!({"balance": 0})).await?;
+        let revision = std::cell::Cell::new(0);
+        let banned = json!({"balance": 0, "is_banned": true});
+        let ban = async { revision.set(current.put(ACCOUNT, &banned).await.unwrap()) };
+        let pay = async { stale.put(OLD_ACCOUNT, &PAID).if_revision(revision.get()).await };
+        on_stale_follower(&cluster, follower, ban, pay).await?;
+        assert_eq!(current.get(ACCOUNT).await?.unwrap().value["is_banned"], true);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_put_with_a_revision_warns_of_nested_fields_that_it_drops() -> Result<()> {
+    #[derive(Serialize, Deserialize)]
+    struct Address {
+        city: String,
+    }
+    #[derive(Serialize, Deserialize)]
+    struct Tenant {
+        address: Address,
+    }
+    const KEY: &str = "tenant-with-a-floor";
+    logs::collect();
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    let stored = json!({"address": {"city": "Oslo", "floor": 3}});
+    let revision = store.put(Key::<Value>::new(KEY), &stored).await?;
+    let moved = Tenant { address: Address { city: "Bergen".to_owned() } };
+    store.put(Key::<Tenant>::new(KEY), &moved).if_revision(revision).await?;
+    assert_eq!(logs::lines_with(KEY).len(), 1);
     Ok(())
 }
 

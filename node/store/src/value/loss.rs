@@ -12,14 +12,14 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 static WARNED_AT: Mutex<BTreeMap<&str, Instant>> = Mutex::new(BTreeMap::new());
 
 /// A changed column that had nested fields or variants which its type does not know.
-pub(super) struct DroppedFields {
-    pub(super) key: String,
-    pub(super) column: String,
-    pub(super) type_name: &'static str,
+pub(crate) struct DroppedFields {
+    pub(crate) key: String,
+    pub(crate) column: String,
+    pub(crate) type_name: &'static str,
 }
 
 impl DroppedFields {
-    pub(super) fn warn(self) {
+    pub(crate) fn warn(self) {
         let Self { key, column, type_name } = self;
         let mut warned_at = WARNED_AT.lock();
         if warned_at.get(type_name).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
