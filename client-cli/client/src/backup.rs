@@ -10,8 +10,9 @@ use std::time::Duration;
 use bytes::Bytes;
 pub use hearthdb_model::backup::BackupHeader as Header;
 use hearthdb_model::backup::{
-    CHECKSUM_LINE_BYTES, CHECKSUM_PREFIX, FORMAT_LATEST, MAGIC, checksum_line,
+    CHECKSUM_LINE_BYTES, CHECKSUM_PREFIX, FORMAT_LATEST, MAGIC, NEWER_BACKUP_ADVICE, checksum_line,
 };
+use hearthdb_model::level::LEVEL_LATEST;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -55,6 +56,15 @@ pub enum InvalidBackup {
     UnsupportedFormat {
         /// The format version of the backup.
         found: u32,
+    },
+    /// The backup is intact, but is from a cluster whose features this version lacks.
+    #[error(
+        "is from a cluster at feature level {level}, but this version supports only levels up to \
+         {LEVEL_LATEST}; a newer Hearth wrote it. {NEWER_BACKUP_ADVICE}"
+    )]
+    UnsupportedLevel {
+        /// The feature level of the backup.
+        level: u16,
     },
 }
 
@@ -100,7 +110,8 @@ impl BackupVerifier {
     /// Verifies the backup after its last chunk, and returns its header.
     ///
     /// # Errors
-    /// The data is not a backup, is truncated or damaged, or has an unsupported format.
+    /// The data is not a backup, is truncated or damaged, or has an unsupported format or feature
+    /// level.
     pub fn finish(self) -> Result<Header, InvalidBackup> {
         if !self.tail.starts_with(CHECKSUM_PREFIX.as_bytes()) {
             let has_magic = self.head.starts_with(MAGIC.as_bytes());
@@ -112,6 +123,9 @@ impl BackupVerifier {
         }
         if self.tail != checksum_line(self.hasher.digest128()).into_bytes() {
             return Err(InvalidBackup::Damaged);
+        }
+        if let Some(level) = self.header().and_then(|header| header.unsupported_level()) {
+            return Err(InvalidBackup::UnsupportedLevel { level });
         }
         match self.header_lines().and_then(|(title, _)| title.strip_prefix(MAGIC)?.parse().ok()) {
             Some(found) if found > FORMAT_LATEST => Err(InvalidBackup::UnsupportedFormat { found }),

@@ -6,4 +6,5 @@
 pub mod backup;
 pub mod index;
 pub mod keys;
+pub mod level;
 pub mod limits;

@@ -253,7 +253,6 @@ async fn small_values_of_a_large_store_stay_on_disk() {
         store.write(&Op::put(key, vec![1; bytes])).await.unwrap();
     }
     store.backup(store.linearizable_view().await.unwrap()).save(backup.clone()).await.unwrap();
-    assert!(fs::read(&backup).unwrap().starts_with(b"hearth-backup 3\n"));
     close(store).await;
 
     let check = async |dir| {

@@ -18,11 +18,12 @@ use crate::support::program::ProgramArgs;
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Exits with code 1 if the file is corrupt, truncated, in a newer format, or not \
-        a backup. An etcd snapshot is checked by --program, and fails if a restore would refuse it.\n\
+    after_help = "Exits with code 1 if the file is corrupt, truncated, of a newer format or \
+        feature level, or not a backup. An etcd snapshot is checked by --program, and fails if a \
+        restore would refuse it.\n\
         With -o json: \
-        {\"hearth\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\"time_ms\",\"keys\",\"names\",\
-        \"answers\",\"data_bytes\",\"state_hash\"}."
+        {\"hearth\",\"feature_level\",\"cluster_id\",\"node\",\"revision\",\"term\",\"clock_ms\",\
+        \"time_ms\",\"keys\",\"names\",\"answers\",\"data_bytes\",\"state_hash\"}."
 )]
 pub struct Inspect {
     /// A file, an s3:// URL, or - for stdin. A directory or S3 prefix selects its newest scheduled

@@ -115,9 +115,10 @@ impl ItemDecoder {
                 self.consumed += rest.len() - frames.len();
                 self.stage = Stage::Frames;
                 let header = serde_json::from_slice::<Header>(header);
-                header.ok().map(|it| Item::Header {
-                    revision: it.revision,
-                    clock_offset_ms: it.clock_offset_ms(),
+                let header = header.ok().filter(|header| header.unsupported_level().is_none());
+                header.map(|header| Item::Header {
+                    revision: header.revision,
+                    clock_offset_ms: header.clock_offset_ms(),
                 })
             }
             Stage::Frames => {

@@ -11,7 +11,7 @@ use hearthdb_s3::listing::{SUFFIX, list_directory};
 use serde::Serialize;
 
 use super::s3_object;
-use super::summary::format_taken;
+use super::summary::{format_level, format_taken};
 use crate::commands::kv::moment::parse_past_time;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -56,9 +56,18 @@ impl List {
         let row = |ListedBackup { path, bytes, header }: &ListedBackup| {
             let cluster = header.cluster_id.chars().take(8).collect();
             let [revision, keys] = [header.revision, header.keys].map(|it| it.to_string());
-            [format_taken(header), cluster, revision, keys, format_size(*bytes), path.clone()]
+            let level = format_level(header);
+            [
+                format_taken(header),
+                cluster,
+                revision,
+                keys,
+                format_size(*bytes),
+                level,
+                path.clone(),
+            ]
         };
-        let header = ["TAKEN", "CLUSTER", "REVISION", "KEYS", "SIZE", "PATH"];
+        let header = ["TAKEN", "CLUSTER", "REVISION", "KEYS", "SIZE", "LEVEL", "PATH"];
         output.table(header, backups.iter().map(row).collect())
     }
 }

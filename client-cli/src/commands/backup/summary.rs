@@ -17,6 +17,7 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
         ("cluster", header.cluster_id.clone()),
         ("node", header.node.clone()),
         ("version", header.hearth.clone()),
+        ("feature level", format_level(header)),
         ("taken", format_taken(header)),
         ("revision", header.revision.to_string()),
         ("term", header.term.to_string()),
@@ -29,6 +30,11 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
         output.line(&format!("{name}: {}", escape_control_chars(value)))
     })?;
     omitted_lines(header).iter().try_for_each(|line| output.line(line))
+}
+
+/// Formats the feature level, which releases up to 0.6.0 do not record.
+pub(super) fn format_level(header: &Header) -> String {
+    header.feature_level.map_or_else(|| "-".to_owned(), |level| level.to_string())
 }
 
 /// Formats the time at which the backup was taken.

@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use hearth_client::mock_server::{MockServer, Reply, StreamEnd, response, sample_backup};
+use hearthdb_model::backup::FORMAT_LATEST;
 
 use super::items::{Item, ItemDecoder};
 use crate::commands;
@@ -16,6 +17,7 @@ const SUMMARY: &str = "\
 cluster: ab
 node: n2
 version: 0.1.0
+feature level: -
 taken: 2023-11-14T22:13:20Z
 revision: 9
 term: 3
@@ -35,7 +37,7 @@ async fn inspect_matches_transcript() {
         ("good", &good[..]),
         ("flipped", &flipped),
         ("truncated", &good[..90]),
-        ("newer", &sample_backup(6)),
+        ("newer", &sample_backup(FORMAT_LATEST + 1)),
     ] {
         fs::write(dir.path().join(name), bytes).unwrap();
     }

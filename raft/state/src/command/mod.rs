@@ -24,7 +24,6 @@ pub mod check;
 pub mod context;
 pub mod index;
 pub mod key;
-pub mod level;
 pub mod nesting;
 pub mod once_key;
 pub mod op;
@@ -33,6 +32,8 @@ pub mod query;
 pub mod reply;
 mod txn_wire;
 mod wire;
+
+pub use hearthdb_model::level;
 
 use std::fmt;
 use std::time::Duration;

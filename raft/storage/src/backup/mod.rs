@@ -24,11 +24,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearthdb_model::backup::{
-    BackupHeader, CHECKSUM_LINE_BYTES, FORMAT_LATEST, MAGIC, checksum_line,
+    BackupHeader, CHECKSUM_LINE_BYTES, FORMAT_LATEST, MAGIC, NEWER_BACKUP_ADVICE, checksum_line,
+    format_for_level,
 };
-use hearthdb_state::command::reply::Reply;
+use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::state::contents::{State, View};
-use hearthdb_state::state::idempotency_table::IdempotencyEntry;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
 use hearthdb_state::state::record::Record;
 use hearthdb_state::storage_error::{corruption, is_malformed};
@@ -75,6 +75,17 @@ pub enum BackupError {
         path: String,
         /// Format version of the backup.
         found: u32,
+    },
+    /// The backup is from a cluster whose features this release lacks.
+    #[error(
+        "{path} is from a cluster at feature level {level}, but this release supports only levels \
+         up to {LEVEL_LATEST}; a newer Hearth wrote it. {NEWER_BACKUP_ADVICE}"
+    )]
+    UnsupportedLevel {
+        /// Path of the file.
+        path: String,
+        /// Feature level of the backup.
+        level: u16,
     },
     /// The backup was written by a build that predates the first release.
     #[error(
@@ -133,6 +144,7 @@ impl Backup {
     ) -> Self {
         let header = BackupHeader {
             hearth: env!("CARGO_PKG_VERSION").to_owned(),
+            feature_level: Some(view.feature_level()),
             cluster_id: format!("{cluster_id:032x}"),
             node: node.to_owned(),
             revision: view.revision(),
@@ -242,7 +254,7 @@ impl Backup {
 
     fn write_blocking(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
-        let format = oldest_format(&self.view);
+        let format = format_for_level(self.view.feature_level());
         out.write_all(format!("{MAGIC}{format}\n").as_bytes())?;
         let (header, state) = if self.omits_damaged {
             self.without_damaged_keys(&mut out)?
@@ -254,24 +266,6 @@ impl Backup {
         let ChecksumStream { inner: out, hasher, .. } = out;
         out.write_all(checksum_line(hasher.digest128()).as_bytes())?;
         out.flush()
-    }
-}
-
-/// Returns the oldest format that can hold `state`, so that older releases can restore it.
-fn oldest_format(state: &State) -> u32 {
-    // An older release would silently drop even an empty index, and miscount exactly-once records. A refusal can outlast its index.
-    let mut replies = state.cached_responses.iter().map(IdempotencyEntry::reply);
-    if state.indexes.iter().any(|index| index.definition.has_cast()) {
-        5
-    } else if state.count_prefix(INDEX_PREFIX) > 0
-        || state.once_count() > 0
-        || replies.any(|reply| matches!(reply, Ok(Reply::IndexViolated(_))))
-    {
-        4
-    } else if state.keys.iter().any(|(_, record)| record.is_small_but_stored()) {
-        3
-    } else {
-        2
     }
 }
 
@@ -300,22 +294,28 @@ impl BackupReader {
     /// Reads the header from `input`. `source` identifies the backup in errors.
     ///
     /// # Errors
-    /// Fails if the input cannot be read, is not a backup, or has another format.
+    /// Fails if the input cannot be read, is not a backup, or has another format or a newer feature
+    /// level.
     pub fn new(input: Box<dyn Read + Send>, source: String) -> Result<Self, BackupError> {
         let mut input = ChecksumStream::new(BufReader::with_capacity(1 << 18, input));
         let first_line = input.read_line().map_err(|error| input.classify_error(&source, error))?;
         let format = str::from_utf8(&first_line)
             .ok()
             .and_then(|line| line.strip_prefix(MAGIC)?.trim_end().parse().ok());
-        match format {
-            Some(2..=FORMAT_LATEST) => {}
+        let format: u32 = match format {
             Some(1) => return Err(BackupError::RetiredFormat { path: source }),
-            Some(found) => {
-                return Err(BackupError::UnsupportedFormat { path: source, found });
-            }
+            Some(format) => format,
             None => return Err(BackupError::NotABackup { path: source }),
+        };
+        let header: io::Result<BackupHeader> =
+            input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
+        // The level comes first, because operators know it from `hearth status`.
+        if let Some(level) = header.as_ref().ok().and_then(BackupHeader::unsupported_level) {
+            return Err(BackupError::UnsupportedLevel { path: source, level });
         }
-        let header = input.read_line().and_then(|line| Ok(serde_json::from_slice(&line)?));
+        if !(2..=FORMAT_LATEST).contains(&format) {
+            return Err(BackupError::UnsupportedFormat { path: source, found: format });
+        }
         let header = header.map_err(|error| input.classify_error(&source, error))?;
         Ok(Self { source, header, input })
     }
@@ -443,7 +443,6 @@ fn io_error_for(path: &Path) -> impl FnOnce(io::Error) -> BackupError {
 #[cfg(test)]
 mod tests {
     use hearthdb_state::command::key::Key;
-    use hearthdb_state::command::level::LEVEL_LATEST;
     use hearthdb_state::command::op::Op;
     use hearthdb_state::state::history::History;
     use hearthdb_state::value_log::ValueDirectory;
@@ -511,7 +510,6 @@ mod tests {
             let (dir, mut bytes) = (TempDir::new().unwrap(), Vec::new());
             let backup = Backup::new(Arc::new(state.clone()), 1, "n1", 1, Arc::default());
             backup.write_blocking(&mut bytes).unwrap();
-            assert!(bytes.starts_with(b"hearth-backup 4\n"));
             let (restored, _) = read(&dir.path().join("b"), &bytes).unwrap();
             assert_eq!(restored.indexes, state.indexes);
             assert_eq!(restored.index_trees, state.index_trees);
@@ -527,15 +525,47 @@ mod tests {
         }
         state.omit(&["t/600".into()]);
         apply_when(&mut state, 5000, idempotent(&put("t/duplicate", &row(480)), "i", 60_000));
-        // The first takes two steps. In the end, only the cached refusal needs the format.
+        // The first takes two steps. The cached refusal outlasts its index.
         for name in names.into_iter().chain([names[0]]) {
             apply_next(&mut state, Op::DropIndex { name: name.into() });
             round_trip(&state);
         }
         assert_eq!((state.count_prefix(INDEX_PREFIX), state.term_bytes), (0, 0));
+    }
 
-        apply_next(&mut state, Op::CreateIndex { name: "t/:by:a::number".into() });
-        assert_eq!(oldest_format(&state), 5);
+    fn backup_at_level(level: u16) -> Vec<u8> {
+        let (mut state, mut bytes) = (sample_state(), Vec::new());
+        set_level(&mut state, level);
+        let backup = Backup::new(Arc::new(state), 1, "n1", 1, Arc::default());
+        backup.write_blocking(&mut bytes).unwrap();
+        bytes
+    }
+
+    #[test]
+    fn releases_without_a_level_check_read_exactly_the_levels_that_they_serve() {
+        // The newest level and format of 0.4.0, 0.5.0 and 0.6.0.
+        for (level_max, format_max) in [(9, b'3'), (10, b'4'), (11, b'5')] {
+            for level in 10..=LEVEL_LATEST + 2 {
+                let format = backup_at_level(level)[MAGIC.len()];
+                assert_eq!(format <= format_max, level <= level_max, "{level} on {level_max}");
+            }
+        }
+    }
+
+    #[test]
+    fn newer_level_is_refused_in_any_format() {
+        let dir = TempDir::new().unwrap();
+        let path = dir.path().join("b");
+        let (_, header) = read(&path, &backup_at_level(LEVEL_LATEST)).unwrap();
+        assert_eq!(header.feature_level, Some(LEVEL_LATEST));
+
+        let newer = backup_at_level(LEVEL_LATEST + 1);
+        let same_format = [format!("{MAGIC}{FORMAT_LATEST}").as_bytes(), &newer[15..]].concat();
+        for bytes in [newer, same_format] {
+            let error = read(&path, &bytes).unwrap_err().to_string();
+            let expected = format!("is from a cluster at feature level {}", LEVEL_LATEST + 1);
+            assert!(error.contains(&expected), "{error}");
+        }
     }
 
     #[test]
@@ -574,7 +604,7 @@ mod tests {
         for (bytes, fragment) in [
             (&b""[..], "is not a Hearth backup"),
             (b"\xff\x00\x12", "is not a Hearth backup"),
-            (&newer, "has backup format 7, but this release supports only formats up to 5"),
+            (&newer, "has backup format 7, but this release supports only formats up to"),
             (&older, "Restore it with Hearth 0.2.0"),
             (&good[..good.len() - 1], "is truncated"),
             (&good[..good.len() / 2], "is truncated"),

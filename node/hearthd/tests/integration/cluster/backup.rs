@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{bail, ensure};
+use hearthdb_model::backup::{CHECKSUM_LINE_BYTES, checksum_line};
 use hearthdb_testkit::http::{Outcome, Write};
 use hearthdb_testkit::workload::{Workload, WriteMix};
 use hearthdb_testkit::{Cluster, Options, binary, wait};
@@ -287,6 +288,44 @@ async fn wait_for_new_backups(dir: &Path, seen: &mut BTreeSet<String>, count: us
     })
     .await
     .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backup_of_a_newer_feature_level_is_refused_by_every_reader() {
+    let cluster = start_cluster(Options::new(1)).await;
+    cluster.node(0).client.assert_put("t/1", "{}").await;
+    let level = save_backup(&cluster)["feature_level"].as_u64().unwrap();
+    assert_eq!(hearth(&cluster, "status -o json").expect_json(0)["level"], level);
+
+    let saved = std::fs::read(cluster.directory().join("b")).unwrap();
+    let mut lines = saved[..saved.len() - CHECKSUM_LINE_BYTES].splitn(3, |byte| *byte == b'\n');
+    let (format, header, items) = (lines.next(), lines.next(), lines.next());
+    let mut header: Value = serde_json::from_slice(header.unwrap()).unwrap();
+    header["feature_level"] = (level + 1).into();
+    let mut newer = [format.unwrap(), header.to_string().as_bytes(), items.unwrap()].join(&b'\n');
+    newer.extend(checksum_line(xxhash_rust::xxh3::xxh3_128(&newer)).into_bytes());
+    let path = cluster.directory().join("newer.backup");
+    std::fs::write(&path, newer).unwrap();
+
+    let refusal = format!("is from a cluster at feature level {}", level + 1);
+    for line in [
+        "backup inspect newer.backup",
+        "backup export newer.backup --prefix t/",
+        "backup restore newer.backup --name n1 --data-dir restored",
+        "table export t --backup newer.backup",
+        "sql --backup newer.backup SELECT(1)",
+    ] {
+        let printed = hearth(&cluster, line).expect_code(1);
+        assert!(printed.contains(&refusal) && !printed.contains("t/1"), "{line}: {printed}");
+    }
+    assert!(!cluster.directory().join("restored").exists());
+    let listed = hearth(&cluster, "backup list .").expect_code(0);
+    assert_contains(&listed, ["LEVEL", &format!(" {} ", level + 1)]);
+
+    let flag = format!("--bootstrap-backup={}", path.display());
+    let mut empty = Cluster::prepare(Options::new(1).flags([flag.as_str()])).unwrap();
+    empty.spawn(0).unwrap();
+    assert_contains(&wait_for_failure(&mut empty, 0).await, [refusal.as_str()]);
 }
 
 /// Runs scheduled backups against an S3 server until one has failed. `respond` maps a request line

@@ -1,7 +1,7 @@
 //! Feature levels: the set of features that every member of a cluster supports, see
 //! `hearthdb_raft::membership`.
 
-use hearthdb_model::index::IndexDefinition;
+use crate::index::IndexDefinition;
 
 /// The level of release 0.2.0. Levels 1 to 6 belonged to unreleased builds and must not be reused.
 pub const LEVEL_7: u16 = 7;
