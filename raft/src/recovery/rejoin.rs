@@ -23,7 +23,7 @@ use hearthdb_storage::disk::data_dir::{
     DataDir, DataDirError, IDENTITY_FILE, Identity, QUARANTINE_FILE, STATE_DIR, read_identity,
 };
 use hearthdb_storage::disk::staging_dir::StagingDir;
-use hearthdb_storage::disk::{marker, staging_dir};
+use hearthdb_storage::disk::{marker, staging_dir, upgrade};
 use hearthdb_storage::quarantine;
 
 use crate::membership::join::client::JoinClient;
@@ -52,7 +52,7 @@ const REMOVAL_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, RecoveryError>> {
     Box::pin(async move {
         let data_dir = &options.data_dir;
-        match staging_dir::recover_interrupted_replacement(data_dir) {
+        match staging_dir::recover_interrupted_replacement_async(data_dir).await {
             // An interrupted rejoin looks the same, and joining cannot create an empty cluster.
             Err(DataDirError::IncompleteRestore { .. }) => {}
             result => result?,
@@ -97,6 +97,8 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
             }
             Err(error) => return Err(error.into()),
         };
+        // The damage may have been found before the log was opened.
+        upgrade::check_level_and_log(data_dir)?;
         tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
 
         // `open` creates the directory if it is missing.
@@ -147,14 +149,15 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
 /// See [`rejoin`].
 pub fn rejoin_if_removed(options: &StoreOptions) -> BoxFuture<'_, Result<(), RecoveryError>> {
     Box::pin(async move {
-        let must_rejoin = match staging_dir::recover_interrupted_replacement(&options.data_dir) {
-            Err(DataDirError::IncompleteRestore { .. }) => true,
-            recovered => match recovered.and_then(|()| read_identity(&options.data_dir)) {
-                Ok(Some(identity)) => is_removed(options, &identity).await?,
-                // `open` repairs the identity, or reports the error.
-                Ok(None) | Err(_) => false,
-            },
-        };
+        let must_rejoin =
+            match staging_dir::recover_interrupted_replacement_async(&options.data_dir).await {
+                Err(DataDirError::IncompleteRestore { .. }) => true,
+                recovered => match recovered.and_then(|()| read_identity(&options.data_dir)) {
+                    Ok(Some(identity)) => is_removed(options, &identity).await?,
+                    // `open` repairs the identity, or reports the error.
+                    Ok(None) | Err(_) => false,
+                },
+            };
         if must_rejoin { rejoin(options).await.map(drop) } else { Ok(()) }
     })
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hearthdb_state::command::index::IndexViolation;
 use hearthdb_state::command::reply::Rejection;
 use hearthdb_state::state::event::EventId;
-use hearthdb_state::storage_error::is_corruption;
+use hearthdb_state::storage_error::{is_corruption, is_newer_version};
 use hearthdb_storage::disk::data_dir::DataDirError;
 use hearthdb_storage::log::lost_entries::LostEntries;
 use hearthdb_storage::quarantine::Divergence;
@@ -281,7 +281,13 @@ pub enum WatchError {
 
 /// Converts an error from the files in the data directory into an [`OpenError`].
 pub(crate) fn to_open_error(error: std::io::Error) -> OpenError {
-    if is_corruption(&error) { OpenError::Corrupt(error) } else { OpenError::Storage(error) }
+    if is_corruption(&error) {
+        OpenError::Corrupt(error)
+    } else if is_newer_version(&error) {
+        DataDirError::NewerVersion { reason: error.to_string() }.into()
+    } else {
+        OpenError::Storage(error)
+    }
 }
 
 /// Runs `work` on a blocking thread, and tells corruption from other errors.

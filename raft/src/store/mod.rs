@@ -134,7 +134,7 @@ impl RaftStore {
         {
             assign_ids(&options.name, &options.initial_cluster)?;
         }
-        Ok(hearthdb_storage::disk::upgrade::check_level(&options.data_dir)?)
+        Ok(hearthdb_storage::disk::upgrade::check_level_and_log(&options.data_dir)?)
     }
 
     /// Returns this node's identity and cluster ID.

@@ -11,6 +11,9 @@ use std::io::{self, BufWriter, Write};
 use bincode::Options;
 use serde::{Deserialize, Serialize};
 
+use crate::command::level::LEVEL_LATEST;
+use crate::storage_error::newer_version;
+
 /// Layout version 1, with fixed-length integers.
 pub const FORMAT_V1: u8 = 1;
 /// Layout version 2, with variable-length integers. Used for checkpoints.
@@ -46,6 +49,14 @@ pub enum CodecError {
         /// The newest format that this build supports.
         known: u8,
     },
+    /// The record is valid, but has a feature level that this build does not support.
+    #[error(
+        "feature level {level} is not supported (maximum {LEVEL_LATEST}); a newer Hearth wrote it"
+    )]
+    NewerLevel {
+        /// The level that was found.
+        level: u16,
+    },
     /// The bytes are corrupt, too long, or of a different record type.
     #[error("{what}: {source}")]
     Malformed {
@@ -66,7 +77,10 @@ fn format_advice(found: u8, known: u8) -> String {
 
 impl From<CodecError> for io::Error {
     fn from(error: CodecError) -> Self {
-        io::Error::new(io::ErrorKind::InvalidData, error)
+        match error {
+            CodecError::NewerLevel { .. } => newer_version(error),
+            _ => io::Error::new(io::ErrorKind::InvalidData, error),
+        }
     }
 }
 

@@ -19,6 +19,8 @@ struct StorageError {
     message: String,
     /// Whether data is missing or invalid, so that reading it again does not help.
     is_corruption: bool,
+    /// Whether the data is intact, but a newer release wrote it.
+    is_newer_version: bool,
     /// Whether the message names the file.
     has_path: bool,
     /// The error of the system call, if one failed.
@@ -61,6 +63,22 @@ pub fn is_corruption(error: &io::Error) -> bool {
     StorageError::of(error).is_corruption
 }
 
+/// Returns the error for intact data that a newer release wrote. It is not [`corruption`], so nothing
+/// repairs or replaces the data.
+pub fn newer_version(reason: impl Display) -> io::Error {
+    let error = StorageError {
+        message: reason.to_string(),
+        is_newer_version: true,
+        ..StorageError::default()
+    };
+    io::Error::new(io::ErrorKind::Unsupported, error)
+}
+
+/// Returns whether `error` reports a [`newer_version`].
+pub fn is_newer_version(error: &io::Error) -> bool {
+    StorageError::of(error).is_newer_version
+}
+
 /// Returns whether the process or the system has no free file descriptor.
 pub(crate) fn is_descriptor_shortage(error: &io::Error) -> bool {
     matches!(StorageError::of(error).errno, Some(Errno::MFILE | Errno::NFILE))
@@ -76,11 +94,11 @@ pub fn is_malformed(error: &io::Error) -> bool {
 /// Adds `path` to `error`, unless it already names a file. A [malformed](is_malformed) file counts
 /// as corruption.
 pub fn with_path(path: &Path, error: &io::Error) -> io::Error {
-    let StorageError { mut message, has_path, errno, .. } = StorageError::of(error);
-    if !has_path {
-        message = format!("{}: {message}", path.display());
+    let mut inner = StorageError::of(error);
+    if !inner.has_path {
+        inner.message = format!("{}: {}", path.display(), inner.message);
     }
-    StorageError { message, is_corruption: is_malformed(error), has_path: true, errno }
+    StorageError { is_corruption: is_malformed(error), has_path: true, ..inner }
         .into_io_error(error.kind())
 }
 
@@ -95,6 +113,7 @@ fn context_preserves_corruption_and_names_one_file() {
     for (error, is_corrupt) in [
         (corruption("bad"), true),
         (undecodable.into(), true),
+        (CodecError::NewerLevel { level: 99 }.into(), false),
         (io::ErrorKind::UnexpectedEof.into(), true),
         (io::ErrorKind::InvalidData.into(), false),
     ] {

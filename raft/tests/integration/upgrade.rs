@@ -1,12 +1,16 @@
-//! A store opens only a directory that has completed the upgrade to the previous release.
+//! A store opens only a directory that has completed the upgrade to the previous release, and that
+//! no newer release has upgraded further.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use hearthdb_raft::{Identity, Member, RaftStore, SurvivingNode, confirm_cluster, rejoin};
-use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_raft::{Identity, Member, Op, RaftStore, SurvivingNode, confirm_cluster, rejoin};
+use hearthdb_state::codec;
+use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearthdb_state::snapshot::frames;
+use hearthdb_state::types::membership_codec::MemberV2;
 use hearthdb_state::types::raft::{Entry, LogId, Payload};
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::verify::stored_membership;
@@ -41,10 +45,10 @@ fn set_identity_level(dir: &Path, feature_level: u16) {
     DataDir::lock(dir).unwrap().write_identity(&identity).unwrap();
 }
 
-/// Appends the entry with which the previous release raises the level, but not its commit index.
-async fn append_upgrade(dir: &Path) {
+/// Appends the entry that raises the cluster to `level`, but not its commit index.
+async fn append_upgrade(dir: &Path, level: u16) {
     let stored = stored_membership(&dir.join("state")).unwrap();
-    let raised = stored.nodes().map(|(id, it)| (*id, Member { level: LEVEL_OLDEST, ..it.clone() }));
+    let raised = stored.nodes().map(|(id, it)| (*id, Member { level, ..it.clone() }));
     let payload = Payload::Membership(BTreeMap::from_iter(raised).into());
     let mut log = open_log(dir);
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
@@ -53,6 +57,10 @@ async fn append_upgrade(dir: &Path) {
 }
 
 async fn assert_refused_unchanged(dir: &Path) {
+    assert_refused_with(dir, ADVICE).await;
+}
+
+async fn assert_refused_with(dir: &Path, reason: &str) {
     let (before, options) = (checksums(dir), single_node_options(dir, "h:1".into()));
     for error in [
         open(dir).await.err().unwrap().to_string(),
@@ -61,7 +69,8 @@ async fn assert_refused_unchanged(dir: &Path) {
         SurvivingNode::inspect(dir).await.err().unwrap().to_string(),
         confirm_cluster(dir).unwrap_err().to_string(),
     ] {
-        assert!(error.contains("left untouched") && error.contains(ADVICE), "{error}");
+        assert!(error.contains("left untouched") && error.contains(reason), "{error}");
+        assert!(!error.contains("corrupt") && !error.contains("--rejoin"), "{error}");
     }
     assert_eq!(checksums(dir), before);
 }
@@ -88,7 +97,7 @@ async fn uncommitted_upgrade_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_files_are_read_once_the_log_has_the_upgrade() {
     for dir in ["0.2.0", "0.3.0", "0.4.0"].map(unpack) {
-        append_upgrade(dir.path()).await;
+        append_upgrade(dir.path(), LEVEL_OLDEST).await;
         // The second start finds the level in the checkpoint.
         for _ in 0..2 {
             let store = open(dir.path()).await.unwrap();
@@ -136,4 +145,90 @@ async fn node_stops_without_serving_if_its_cluster_is_too_old() {
     assert!(reason.contains("feature level 9") && reason.contains(ADVICE), "{reason}");
     assert!(!store.is_policy_known());
     close(store).await;
+}
+
+/// Returns the directory of a node that this build has started and stopped.
+async fn stopped_node() -> TempDir {
+    let dir = TempDir::new().unwrap();
+    let store = open(dir.path()).await.unwrap();
+    store.write(&Op::put("key", vec![1; 1000])).await.unwrap();
+    close(store).await;
+    dir
+}
+
+fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
+    let mut bytes = fs::read(path).unwrap();
+    change(&mut bytes);
+    fs::write(path, bytes).unwrap();
+}
+
+fn newer_level() -> String {
+    format!("feature level {} is not supported", LEVEL_LATEST + 1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_identity_is_refused() {
+    let dir = stopped_node().await;
+    set_identity_level(dir.path(), LEVEL_LATEST + 1);
+    assert_refused_with(dir.path(), &newer_level()).await;
+    // The copy has the level too.
+    fs::write(dir.path().join("identity.json"), "damaged").unwrap();
+    assert_refused_with(dir.path(), &newer_level()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_checkpoint_is_refused() {
+    let dir = stopped_node().await;
+    let manifest = dir.path().join("state/manifest");
+    let stored = stored_membership(&dir.path().join("state")).unwrap();
+    let (_, member) = stored.nodes().next().unwrap();
+    let encode = |level| {
+        let member = MemberV2::from(Member { level, ..member.clone() });
+        codec::encode_v2("member", &member).unwrap().split_off(1)
+    };
+    let (old, new) = (encode(LEVEL_LATEST), encode(LEVEL_LATEST + 1));
+    edit(&manifest, |bytes| {
+        let mut body = bytes.split_off(8).split_off(8);
+        let start = body.windows(old.len()).position(|window| window == old).unwrap();
+        body[start..start + old.len()].copy_from_slice(&new);
+        frames::write(bytes, &body).unwrap();
+    });
+    assert_refused_with(dir.path(), &newer_level()).await;
+
+    // Neither a damaged log nor a discarded state leads to a repair.
+    fs::write(dir.path().join("log-newest"), "damaged").unwrap();
+    let discarded = dir.path().join("state/manifest-discarded");
+    fs::rename(&manifest, &discarded).unwrap();
+    assert_refused_with(dir.path(), &newer_level()).await;
+
+    fs::rename(&discarded, &manifest).unwrap();
+    edit(&manifest, |bytes| bytes[7] += 1);
+    assert_refused_with(dir.path(), "from a newer release").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_log_entry_is_refused() {
+    let dir = stopped_node().await;
+    append_upgrade(dir.path(), LEVEL_LATEST + 1).await;
+    assert_refused_with(dir.path(), &newer_level()).await;
+
+    // A rejoin would otherwise move the data aside without opening the log.
+    for name in ["identity.json", "log/.identity"] {
+        fs::write(dir.path().join(name), "damaged").unwrap();
+    }
+    let error = rejoin(&single_node_options(dir.path(), "h:1".into())).await.unwrap_err();
+    assert!(error.to_string().contains(&newer_level()), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn newer_log_segment_is_refused() {
+    let dir = stopped_node().await;
+    let files = checksums(dir.path()).into_keys();
+    let segment = files.filter(|path| path.extension() == Some("wal".as_ref())).max().unwrap();
+    edit(&dir.path().join(segment), |bytes| {
+        bytes[7] += 1;
+        let checksum = crc32fast::hash(&bytes[..16]);
+        bytes[16..20].copy_from_slice(&checksum.to_le_bytes());
+    });
+    assert_refused_with(dir.path(), "from a newer release").await;
 }

@@ -153,7 +153,7 @@ async fn last_copy_and_newer_version_are_left_untouched() {
     cluster.kill(0).unwrap();
     let manifest = cluster.node(0).data_dir.join("state/manifest");
     let good = fs::read(&manifest).unwrap();
-    for (offset, expected) in [(7, "another version"), (20, "restore a backup")] {
+    for (offset, expected) in [(7, "from a newer release"), (20, "restore a backup")] {
         let mut bytes = good.clone();
         bytes[offset] ^= 1;
         fs::write(&manifest, &bytes).unwrap();

@@ -55,7 +55,7 @@ impl RaftStore {
     ) -> BoxFuture<'_, Result<Self, OpenError>> {
         Box::pin(async move {
             let config = options::raft_config(&options)?;
-            staging_dir::recover_interrupted_replacement(&options.data_dir)?;
+            staging_dir::recover_interrupted_replacement_async(&options.data_dir).await?;
             let (dir, identity) = DataDir::open(&options.data_dir, &options.name)?;
             let dir = Arc::new(dir);
             storage::check_single_cluster(dir.path()).await?;
@@ -83,7 +83,7 @@ impl RaftStore {
         listener: &'a TcpListener,
     ) -> BoxFuture<'a, Result<bool, OpenError>> {
         Box::pin(async move {
-            match staging_dir::recover_interrupted_replacement(&options.data_dir) {
+            match staging_dir::recover_interrupted_replacement_async(&options.data_dir).await {
                 // The caller repeats the interrupted restore.
                 Err(DataDirError::IncompleteRestore { .. }) => {}
                 result => result?,

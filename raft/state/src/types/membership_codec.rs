@@ -111,10 +111,7 @@ impl TryFrom<MembershipV2> for Membership {
         if let Some(level) =
             stored.members.values().map(|member| member.level).find(|level| *level > LEVEL_LATEST)
         {
-            return Err(malformed(format!(
-                "feature level {level} is not supported (maximum {LEVEL_LATEST}); a newer Hearth \
-                 wrote it. Upgrade this node"
-            )));
+            return Err(CodecError::NewerLevel { level });
         }
         if stored.voters.iter().any(BTreeSet::is_empty) {
             return Err(malformed("a voter set is empty".to_owned()));

@@ -264,6 +264,11 @@ pub(super) fn is_other_version(bytes: &[u8]) -> bool {
     }
 }
 
+/// Like [`is_other_version`], but excludes older versions.
+pub(super) fn is_newer_version(bytes: &[u8]) -> bool {
+    is_other_version(bytes) && !bytes.starts_with(OLDER_MAGIC)
+}
+
 pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("manifest")
 }

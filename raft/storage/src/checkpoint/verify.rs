@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
 use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corrupt_file, is_corruption, with_path};
+use hearthdb_state::storage_error::{is_corruption, newer_version, with_path};
 use hearthdb_state::sys::is_media_error;
 use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::types::raft::StoredMembership;
@@ -76,10 +76,31 @@ pub fn has_intact_index(dir: &Path) -> bool {
 /// Returns the membership in the manifest in `dir`, without loading the state.
 ///
 /// # Errors
-/// Reports corruption if the manifest is missing or corrupt, or any file system error.
+/// Reports corruption if the manifest is missing or corrupt, a [`newer_version`] if its feature level
+/// is not supported, or any file system error.
 pub fn stored_membership(dir: &Path) -> io::Result<StoredMembership> {
     let membership = StoredMembership::try_from(ManifestV3::read(dir)?.meta.membership);
-    membership.map_err(|error| corrupt_file(&manifest::path(dir), error))
+    membership.map_err(|error| with_path(&manifest::path(dir), &error.into()))
+}
+
+/// Reads the manifest in `dir`, even a discarded one, to find out whether a newer release wrote it.
+/// That covers the other files, because a new format needs a new feature level.
+///
+/// # Errors
+/// Reports a [`newer_version`] or corruption, or returns any file system error.
+pub(crate) fn check_version(dir: &Path) -> io::Result<()> {
+    for path in manifest_paths(dir) {
+        let bytes = match fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            read => read?,
+        };
+        if manifest::is_newer_version(&bytes) {
+            let reason = "the file has the format of another version; a newer Hearth wrote it";
+            return Err(with_path(&path, &newer_version(reason)));
+        }
+        break;
+    }
+    stored_level(dir).map(drop)
 }
 
 /// Returns the feature level of the checkpoint in `dir`, even of a discarded one, or `None` if it

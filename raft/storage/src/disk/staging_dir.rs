@@ -22,6 +22,7 @@ use std::time::SystemTime;
 
 use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::fs::{self, remove_if_exists};
+use hearthdb_state::threads::blocking::blocking;
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
@@ -159,6 +160,15 @@ pub fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     } else {
         Err(DataDirError::IncompleteRestore { path: dir.display().to_string() })
     }
+}
+
+/// Runs [`recover_interrupted_replacement`] on a blocking thread, so that a node with a stalled disk
+/// can still be stopped.
+pub async fn recover_interrupted_replacement_async(dir: &Path) -> Result<(), DataDirError> {
+    let owned = dir.to_owned();
+    blocking(move || recover_interrupted_replacement(&owned))
+        .await
+        .map_err(|error| DataDirError::io_in(dir)(io::Error::other(error)))?
 }
 
 /// Returns the directory and timestamp of a committed replacement that has not been completed.

@@ -1,4 +1,5 @@
-//! Refuses a data directory that has not completed the upgrade to the previous release.
+//! Refuses a data directory that has not completed the upgrade to the previous release, or that a
+//! newer release has raised to its own feature level.
 //!
 //! No single file has the feature level. The identity never changes, and the checkpoint may predate
 //! the log entry that raised the level. A level never decreases, so the highest one counts. That
@@ -12,14 +13,18 @@ use std::io::ErrorKind::{InvalidData, NotADirectory, NotFound};
 use std::path::Path;
 
 use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::storage_error::{is_newer_version, with_path};
 use hearthdb_state::sys::is_media_error;
 
 use crate::checkpoint::verify;
 use crate::disk::data_dir::{DataDirError, LOG_DIR, STATE_DIR, read_identity};
 use crate::log::salvage;
 
-/// Fails if the files in `dir` are below [`LEVEL_OLDEST`]. Modifies nothing, and needs no lock.
-/// Reads the log only if neither the identity nor the checkpoint has that level.
+/// Fails if the files in `dir` are below [`LEVEL_OLDEST`], or the identity or the checkpoint is from
+/// a newer release. Modifies nothing, and needs no lock.
+///
+/// Reads the log only if neither the identity nor the checkpoint has that level. A log from a newer
+/// release is refused when it is opened, so a start does not read it twice.
 pub fn check_level(dir: &Path) -> Result<(), DataDirError> {
     let initial_level = match read_identity(dir) {
         // A node that has only been invited, or has reserved an ID, has no data.
@@ -28,10 +33,27 @@ pub fn check_level(dir: &Path) -> Result<(), DataDirError> {
         Err(DataDirError::IdentityCorrupt { .. }) => None,
         Err(error) => return Err(error),
     };
+    refuse_if_newer(dir, verify::check_version(&dir.join(STATE_DIR)))?;
     match find_level(dir, initial_level).map_err(DataDirError::io_in(dir))? {
         Some(level @ ..LEVEL_OLDEST) => {
             Err(DataDirError::UpgradeRequired { path: dir.display().to_string(), level })
         }
+        _ => Ok(()),
+    }
+}
+
+/// Like [`check_level`], for a caller that may not open the log. Reads all of it.
+pub fn check_level_and_log(dir: &Path) -> Result<(), DataDirError> {
+    check_level(dir)?;
+    let log_dir = dir.join(LOG_DIR);
+    let scanned = salvage::last_level(&log_dir).map_err(|error| with_path(&log_dir, &error));
+    refuse_if_newer(dir, scanned.map(drop))
+}
+
+/// Leaves any other error to the start, which repairs or reports it.
+fn refuse_if_newer(dir: &Path, read: io::Result<()>) -> Result<(), DataDirError> {
+    match read {
+        Err(error) if is_newer_version(&error) => Err(DataDirError::io_in(dir)(error)),
         _ => Ok(()),
     }
 }

@@ -285,7 +285,7 @@ impl LogStore {
     /// Rewrites a damaged log so that it can be opened. Check [`LogStore::lost_entries`] afterwards.
     ///
     /// # Errors
-    /// Reports corruption if the vote is lost or a newer version wrote the log, or any file
+    /// Reports corruption if the vote is lost, a newer version if one wrote the log, or any file
     /// system error.
     pub fn salvage(dir: &Path, checkpoint: salvage::CheckpointEnd) -> io::Result<()> {
         fs::create_dir_all(dir)?;

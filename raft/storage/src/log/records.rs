@@ -11,7 +11,7 @@ use std::io;
 
 use bytes::Bytes;
 use hearthdb_state::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
-use hearthdb_state::storage_error::corruption;
+use hearthdb_state::storage_error::{corruption, newer_version};
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::payload_codec::{payload_from_parts, payload_parts};
 use hearthdb_state::types::raft::Entry;
@@ -162,10 +162,11 @@ pub(super) fn verify(bytes: &[u8]) -> io::Result<(u8, &[u8])> {
 /// after it.
 ///
 /// # Errors
-/// Reports corruption if the record is corrupt or truncated, or a newer version wrote it.
+/// Reports corruption if the record is corrupt or truncated, and a [`newer_version`] if it is intact
+/// but cannot be decoded.
 pub fn read(bytes: &[u8]) -> io::Result<(Record, usize)> {
     let (kind, body) = verify(bytes)?;
-    Ok((decode(kind, body).map_err(corruption)?, HEADER_BYTES + body.len()))
+    Ok((decode(kind, body).map_err(newer_version)?, HEADER_BYTES + body.len()))
 }
 
 fn decode(kind: u8, body: &[u8]) -> io::Result<Record> {
@@ -177,7 +178,7 @@ fn decode(kind: u8, body: &[u8]) -> io::Result<Record> {
         TRUNCATED => Record::Truncated(codec::decode("truncation", body)?),
         PURGED => Record::Purged(codec::decode("purged log ID", body)?),
         other => {
-            return Err(corruption(format!(
+            return Err(newer_version(format!(
                 "record kind {other} is not supported; a newer Hearth wrote it"
             )));
         }
@@ -302,7 +303,9 @@ mod tests {
         {
             let body = [9; ENTRY_HEADER_BYTES];
             let bytes = encoded_bytes(|frame| put_record(frame, kind, [&body, &[]]).map(drop));
-            let error = read(&bytes).unwrap_err().to_string();
+            let error = read(&bytes).unwrap_err();
+            assert!(hearthdb_state::storage_error::is_newer_version(&error), "{error}");
+            let error = error.to_string();
             assert!(
                 error.contains(message) && error.contains("a newer Hearth wrote it"),
                 "{error}"

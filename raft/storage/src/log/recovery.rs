@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearthdb_state::fs;
-use hearthdb_state::storage_error::corruption;
+use hearthdb_state::storage_error::{corruption, is_newer_version};
 
 use crate::log::entries::{EntryIndex, Position};
 use crate::log::frame::{HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};
@@ -299,6 +299,7 @@ impl Replay {
         let mut reader = BufReader::with_capacity(BUFFER_BYTES, &*file);
         let mut preamble = [0; PREAMBLE_BYTES];
         read_or_zero_fill(&mut reader, &mut preamble)?;
+        segment.check_format(&preamble)?;
         let Some(Preamble { number, salt }) = Preamble::decode(&preamble) else {
             // The first write to this segment was torn.
             if is_newest
@@ -312,9 +313,7 @@ impl Replay {
                     torn_end: None,
                 });
             }
-            let reason = "invalid segment header: the file is corrupt or was written by a \
-                different version of Hearth";
-            return Err(segment.corruption_error(0, reason));
+            return Err(segment.corruption_error(0, "invalid segment header"));
         };
         if number != segment.number {
             let reason = format!(
@@ -382,7 +381,7 @@ impl Replay {
             let frame_end = position.offset + body_len as u64;
             match decode_frame(segment, position, &bytes) {
                 Ok(records) => self.apply(segment, is_empty, records)?,
-                Err(corruption) if is_newest => {
+                Err(corruption) if is_newest && !is_newer_version(&corruption) => {
                     break Some(check_torn_frame(segment, frame_offset, frame_end, corruption)?);
                 }
                 Err(corruption) => return Err(corruption),

@@ -41,8 +41,8 @@ pub enum CheckpointEnd {
 /// Rewrites the log in `dir`.
 ///
 /// # Errors
-/// Reports corruption, and changes nothing, if the vote is lost or a newer version wrote the
-/// log. Also returns any file system error.
+/// Reports corruption if the vote is lost, or that a newer version wrote the log, and then changes
+/// nothing. Also returns any file system error.
 pub(super) fn rewrite(dir: &Path, checkpoint: CheckpointEnd) -> io::Result<()> {
     let stored = LogMetadataV1::read(dir)?;
     let mut metadata = stored.clone().unwrap_or_default();
@@ -228,8 +228,8 @@ impl Scan {
     ) -> io::Result<()> {
         let mut bytes = vec![0; usize::try_from(segment.file_len).map_err(io::Error::other)?];
         segment.file.read_exact_at(&mut bytes, 0)?;
-        if bytes.first_chunk().is_some_and(Preamble::has_other_format) {
-            return Err(segment.corruption_error(0, "a newer Hearth wrote it"));
+        if let Some(preamble) = bytes.first_chunk() {
+            segment.check_format(preamble)?;
         }
         let preamble = bytes.first_chunk().and_then(Preamble::decode);
         let salt =

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, with_message, with_path};
+use hearthdb_state::storage_error::{corruption, newer_version, with_message, with_path};
 use hearthdb_state::sys::is_disk_full_error;
 
 use crate::disk::files::sync_directory;
@@ -47,7 +47,7 @@ impl Preamble {
     }
 
     /// Returns whether `bytes` is an intact header that this version cannot read.
-    pub(super) fn has_other_format(bytes: &[u8; PREAMBLE_BYTES]) -> bool {
+    fn has_other_format(bytes: &[u8; PREAMBLE_BYTES]) -> bool {
         !bytes.starts_with(MAGIC) && bytes[16..20] == crc32fast::hash(&bytes[..16]).to_le_bytes()
     }
 
@@ -140,6 +140,15 @@ impl Segment {
     /// Adds the segment path and `offset` to `error`.
     pub(super) fn annotate_error(&self, offset: u64, error: &io::Error) -> io::Error {
         with_message(error, format!("{} at offset {offset}: {error}", self.path.display()))
+    }
+
+    /// Fails if `preamble` is intact, but has the format of a newer release.
+    pub(super) fn check_format(&self, preamble: &[u8; PREAMBLE_BYTES]) -> io::Result<()> {
+        if Preamble::has_other_format(preamble) {
+            let error = newer_version("the segment's format is unknown; a newer Hearth wrote it");
+            return Err(self.annotate_error(0, &error));
+        }
+        Ok(())
     }
 
     pub(super) fn corruption_error(&self, offset: u64, reason: &str) -> io::Error {

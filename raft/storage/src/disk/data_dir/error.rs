@@ -5,6 +5,7 @@ use std::path::Path;
 
 use hearthdb_state::codec::MIGRATION_ADVICE;
 use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_state::storage_error::is_newer_version;
 
 /// The reason why a data directory cannot be used. Every message is a single line that includes the
 /// remedy.
@@ -87,6 +88,17 @@ pub enum DataDirError {
         /// The highest feature level in its files.
         level: u16,
     },
+    /// The directory has a feature level or a format of a newer release.
+    #[error(
+        "data_dir is from a newer release, and was left untouched: {reason}. Run that release. \
+         A cluster can go back after `hearth cluster upgrade --commit` only by restoring an earlier \
+         backup. If the other members already run this version, move the contents of data_dir \
+         elsewhere, so that the node joins again"
+    )]
+    NewerVersion {
+        /// The file, and its level or format.
+        reason: String,
+    },
     /// A bootstrap was requested for a node that has a cluster.
     #[error(
         "data_dir {path} already belongs to cluster {cluster_id:032x}. Start the node without \
@@ -135,6 +147,12 @@ pub enum DataDirError {
 impl DataDirError {
     /// Returns a function that attributes an I/O error to `path`.
     pub(crate) fn io_in(path: &Path) -> impl Fn(io::Error) -> Self + Copy {
-        move |source| Self::Io { path: path.display().to_string(), source }
+        move |source| {
+            if is_newer_version(&source) {
+                Self::NewerVersion { reason: source.to_string() }
+            } else {
+                Self::Io { path: path.display().to_string(), source }
+            }
+        }
     }
 }

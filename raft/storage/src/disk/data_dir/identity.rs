@@ -3,9 +3,10 @@
 use std::io;
 use std::path::Path;
 
+use hearthdb_state::codec::CodecError;
 use hearthdb_state::command::level::{LEVEL_7, LEVEL_LATEST};
 use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, is_corruption};
+use hearthdb_state::storage_error::{corruption, is_corruption, with_path};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::StoredMembership;
 use serde::{Deserialize, Serialize};
@@ -118,10 +119,7 @@ impl Identity {
     pub(crate) fn from_json(json: &str) -> Result<Self, String> {
         let file: IdentityFile = serde_json::from_str(json).map_err(|error| error.to_string())?;
         if !(1..=LEVEL_LATEST).contains(&file.format) {
-            return Err(format!(
-                "format {} is not supported; a newer Hearth wrote it",
-                file.format
-            ));
+            return Err(format!("format {} is invalid", file.format));
         }
         let cluster_id =
             u128::from_str_radix(&file.cluster_id, 16).map_err(|error| error.to_string())?;
@@ -141,7 +139,7 @@ impl Identity {
 /// Modifies nothing on disk.
 ///
 /// # Errors
-/// Fails if the identity file is unreadable or corrupt.
+/// Fails if the identity file is unreadable or corrupt, or a newer release wrote it.
 pub fn stored_name(dir: &Path) -> Result<Option<String>, DataDirError> {
     Ok(read_identity(dir)?.map(|identity| identity.name))
 }
@@ -158,17 +156,33 @@ pub(crate) fn parse_identity_copy(copy: &[u8]) -> Option<String> {
 
 /// Reads the identity file. Its copy takes precedence, unless a newer version wrote the file.
 fn read_identity_json(dir: &Path) -> io::Result<String> {
-    let bytes = match fs::read(dir.join(IDENTITY_FILE)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return read_identity_copy(dir).ok_or(error);
-        }
+    let path = dir.join(IDENTITY_FILE);
+    let copy = read_identity_copy(dir);
+    if let Some(copy) = &copy {
+        check_format(&dir.join(IDENTITY_COPY_FILE), copy.as_bytes())?;
+    }
+    let bytes = match fs::read(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return copy.ok_or(error),
         read => read?,
     };
-    let is_newer = serde_json::from_slice::<serde_json::Value>(&bytes)
-        .is_ok_and(|file| file["format"].as_u64() > Some(LEVEL_LATEST.into()));
-    match read_identity_copy(dir).filter(|_| !is_newer) {
+    check_format(&path, &bytes)?;
+    match copy {
         Some(copy) => Ok(copy),
         None => String::from_utf8(bytes).map_err(corruption),
+    }
+}
+
+/// Fails if `json` has a newer feature level. Ignores its other members, which may have changed.
+fn check_format(path: &Path, json: &[u8]) -> io::Result<()> {
+    #[derive(Deserialize)]
+    struct Format {
+        format: u16,
+    }
+    match serde_json::from_slice(json) {
+        Ok(Format { format: level }) if level > LEVEL_LATEST => {
+            Err(with_path(path, &CodecError::NewerLevel { level }.into()))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -43,7 +43,7 @@ pub fn confirm_cluster(path: &Path) -> Result<Identity, DataDirError> {
     let io_error = DataDirError::io_in(path);
     let no_cluster = || io_error(io::Error::other("it has no cluster to confirm. Check the path"));
     let identity = read_identity(path)?.ok_or_else(no_cluster)?;
-    upgrade::check_level(path)?;
+    upgrade::check_level_and_log(path)?;
     marker::write_atomically(&path.join(CONFIRMED_FILE), &[]).map_err(io_error)?;
     Ok(identity)
 }

@@ -45,8 +45,6 @@ fn golden_file() {
         )
     );
     assert_eq!(Identity::from_json(&json).unwrap(), identity());
-    let newer = Identity { feature_level: LEVEL_LATEST + 1, ..identity() };
-    assert!(Identity::from_json(&newer.to_json()).unwrap_err().contains("a newer Hearth wrote it"));
 }
 
 #[test]
@@ -147,6 +145,14 @@ async fn copy_repairs_any_bit_of_the_identity() {
         assert_eq!(was_corrupt, name == IDENTITY_FILE);
         assert_eq!(fs::read(&file).unwrap(), good);
     }
+}
+
+#[test]
+fn newer_identity_is_named_whatever_its_members() {
+    let dir = TempDir::new().unwrap();
+    let level = LEVEL_LATEST + 1;
+    fs::write(dir.path().join(IDENTITY_FILE), format!(r#"{{"format":{level},"zone":1}}"#)).unwrap();
+    assert_refused(dir.path(), "n1", &format!("feature level {level} is not supported"));
 }
 
 #[test]
