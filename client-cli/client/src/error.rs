@@ -224,6 +224,18 @@ impl Problem {
         self.code == code.as_str()
     }
 
+    /// Returns whether the node does not know the request's path under `/v1/`, its method, or one of its
+    /// parameters. For a request that this client built, the node is then older than the client.
+    pub fn is_unknown_request(&self) -> bool {
+        // The codes also have other causes. Every release uses these words.
+        let phrases = [
+            (Code::NotFound, "no endpoint at /v1/"),
+            (Code::MethodNotAllowed, " does not support "),
+            (Code::InvalidParameter, ": unknown parameter"),
+        ];
+        phrases.iter().any(|(code, phrase)| self.has_code(*code) && self.detail.contains(phrase))
+    }
+
     /// Returns whether this rejection also determines the outcome of all earlier attempts with the
     /// same idempotency key. This holds if the rejection depends only on the request, or is the
     /// response cached under the key. It does not hold if the rejection depends on the node's state

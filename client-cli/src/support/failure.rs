@@ -149,6 +149,12 @@ impl Failure {
 
 const UNKNOWN_OUTCOME_HINT: &str = "the write may have been applied: check before retrying";
 
+const OLD_NODE_HINT: &str = concat!(
+    "this command needs newer nodes. Upgrade them to ",
+    env!("CARGO_PKG_VERSION"),
+    ", or name an upgraded one with --endpoints. `hearth status --wide` shows their versions"
+);
+
 const CREDENTIALS_HINT: &str =
     "pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN";
 
@@ -160,6 +166,7 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         return Some(format!("to accept this risk, retry with --force {risk}"));
     }
     let hint = match problem.status {
+        _ if problem.is_unknown_request() => Some(OLD_NODE_HINT),
         401 => Some(CREDENTIALS_HINT),
         403 => Some("use a user or token with the required permission; see `hearth token create`"),
         412 if problem.has_code(Code::LockLost) => {

@@ -1,5 +1,6 @@
 //! Input is honoured or rejected, never ignored.
 
+use hearth_client::error::Problem;
 use hearthdb_testkit::http::raw;
 use serde_json::{Value, json};
 
@@ -17,6 +18,27 @@ fn json_of(node: &TestNode, line: &str) -> Value {
 
 fn open_session(node: &TestNode) -> Value {
     call(node, "POST /v1/sessions?ttl=1h", &[], "{}").1["session"].take()
+}
+
+/// The `hearth` of a later release relies on these responses to report that a node is too old.
+#[test]
+fn client_recognizes_a_request_that_the_node_does_not_know() {
+    let node = TestNode::start_ready(&[]);
+    for (line, is_unknown) in [
+        ("GET /v1/future", true),
+        ("PUT /v1/cluster", true),
+        ("GET /v1/kv/a?future=1", true),
+        // Only some applications have other paths.
+        ("GET /other", false),
+        ("GET /v1/tables/missing", false),
+        ("GET /v1/kv/a?revision=x", false),
+    ] {
+        let (status, response) = call(&node, line, &[], "");
+        let text = |field: &str| response[field].as_str().unwrap();
+        let problem =
+            Problem { detail: text("detail").into(), ..Problem::new(status, text("code")) };
+        assert_eq!(problem.is_unknown_request(), is_unknown, "{line}: {response}");
+    }
 }
 
 /// The routes come from the OpenAPI document, so a new route is covered automatically.
