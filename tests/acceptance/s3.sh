@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Tests backups against a real S3 server, SeaweedFS, which is killed during an upload. Needs
-# HEARTHD.
+# Tests backups against real S3 servers: SeaweedFS, which is killed during an upload, and rclone.
+# Needs HEARTHD.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 source .ci/prelude.sh
 
-require weed curl jq python3
+require weed rclone curl jq python3
 PATH=$(dirname "$HEARTHD"):$PATH
 root=$PWD work=$(mktemp -d)
 finish() {
@@ -175,3 +175,17 @@ eventually 'the restored cluster' hearth health
 [ "$(hearth kv get during-outage)" = yes ] || fail 'the newest backup was not restored'
 curl -fsS "${http[2]}/v1/kv/large/18" | cmp - value
 pass 'a new cluster starts from the newest backup'
+
+# rclone responds to a range with 200, and ignores If-Match.
+mkdir -p rclone/backups
+rclone_address=127.0.0.1:$(free_port)
+rclone serve s3 rclone --config /dev/null --addr "$rclone_address" \
+  --auth-key "$AWS_ACCESS_KEY_ID,$AWS_SECRET_ACCESS_KEY" >rclone.log 2>&1 &
+eventually rclone curl -sS "http://$rclone_address"
+export AWS_ENDPOINT_URL=http://$rclone_address
+rm -r restored
+grep '^hearth backup' "$root/docs/how-to/back-up-to-s3.md" | bash -e >/dev/null
+[ -f restored/identity.json ] || fail 'nothing was restored from rclone'
+[[ $(hearth backup list s3://backups/manual) = *"$object" ]] || fail 'the backup is not listed'
+rejected AWS_SECRET_ACCESS_KEY env AWS_SECRET_ACCESS_KEY=wrong hearth backup inspect $object
+pass 'save, list, inspect and restore with rclone'

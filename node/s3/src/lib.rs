@@ -1,8 +1,9 @@
 //! Transfers backups to and from S3-compatible object storage.
 //!
 //! The endpoint, region and credentials come from the standard `AWS_*` environment variables, or
-//! from the instance or pod role. Transfers use parts of 8 MiB, so memory use does not depend on
-//! the size of a backup. Without the feature `client`, only local directories can be listed.
+//! from the instance or pod role. Uploads use parts of 8 MiB and downloads are streamed, so memory
+//! use does not depend on the size of a backup. Without the feature `client`, only local directories
+//! can be listed.
 
 #[cfg(feature = "client")]
 mod client;

@@ -1,4 +1,13 @@
 //! The client for a bucket.
+//!
+//! Servers differ in how they treat conditions and ranges. `rclone serve s3` (1.73) ignores
+//! `If-Match`, and responds to a range with 200 instead of 206, which `object_store` refuses. HTTP
+//! also lets a server ignore a range. A download is therefore one request for the whole object. A
+//! range only saves traffic where it works, and the client compares the ETag itself.
+
+mod failure;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,11 +15,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{
-    GetOptions, MultipartUpload, ObjectMeta, ObjectStore, ObjectStoreExt, PutPayloadMut,
-    RetryConfig,
+    ClientConfigKey, GetOptions, GetRange, GetResult, MultipartUpload, ObjectMeta, ObjectStore,
+    ObjectStoreExt, PutPayloadMut, RetryConfig,
 };
 
 use crate::listing::{Entry, NO_BACKUP_MESSAGE, newest_backup};
@@ -66,25 +77,16 @@ impl fmt::Display for Url {
 
 impl Url {
     fn error(&self, action: &'static str, error: &object_store::Error) -> Error {
-        let cause =
-            std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
-        let cause = cause.last().map(ToString::to_string).unwrap_or_default();
-        // S3 responds with an XML document, of which the code is the useful part.
-        let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-        let cause =
-            code.map_or(cause.as_str(), |(code, _)| code).split_whitespace().collect::<Vec<_>>();
-        let remedy = match error {
-            object_store::Error::NotFound { .. } => "Check the bucket and the key",
-            object_store::Error::Precondition { .. } => {
-                "The object was replaced during the download. Try again"
-            }
-            _ => {
-                "Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and AWS_ENDPOINT_URL \
-                 (an http:// endpoint also needs AWS_ALLOW_HTTP=true)"
-            }
-        };
-        let reason = format!("{}. {remedy}", cause.join(" ").trim_end_matches(':'));
-        Error { action, url: self.clone(), reason }
+        self.error_with_remedy(action, error, failure::remedy(error))
+    }
+
+    fn error_with_remedy(
+        &self,
+        action: &'static str,
+        error: &object_store::Error,
+        remedy: &str,
+    ) -> Error {
+        Error { action, url: self.clone(), reason: format!("{}. {remedy}", failure::cause(error)) }
     }
 }
 
@@ -107,6 +109,10 @@ impl Location {
     /// # Errors
     /// An `AWS_*` variable is invalid, or the system has no CA certificates.
     pub fn new(url: &Url) -> Result<Self, Error> {
+        Self::with_settings(url, AmazonS3Builder::from_env())
+    }
+
+    fn with_settings(url: &Url, mut settings: AmazonS3Builder) -> Result<Self, Error> {
         #[allow(
             deprecated,
             reason = "ring is missing only ML-KEM: see raft/src/transport/socket/tls/mod.rs"
@@ -118,10 +124,41 @@ impl Location {
             retry_timeout: RETRY_TIMEOUT,
             ..RetryConfig::default()
         };
-        let store =
-            AmazonS3Builder::from_env().with_bucket_name(&url.bucket).with_retry(retry).build();
-        let store = store.map_err(|error| url.error("configure access to", &error))?;
+        // A download may take hours, so the timeout applies to each wait for the server instead.
+        let total_key = AmazonS3ConfigKey::Client(ClientConfigKey::Timeout);
+        let read_key = AmazonS3ConfigKey::Client(ClientConfigKey::ReadTimeout);
+        let timeout = settings.get_config_value(&read_key);
+        if let Some(timeout) = timeout.or_else(|| settings.get_config_value(&total_key)) {
+            settings = settings.with_config(read_key, timeout).with_config(total_key, "24h");
+        }
+        let store = settings.with_bucket_name(&url.bucket).with_retry(retry).build();
+        let store = store.map_err(|error| {
+            url.error_with_remedy("configure access to", &error, "Check the AWS_* variables")
+        })?;
         Ok(Self { store: Arc::new(store), url: url.clone() })
+    }
+
+    /// Obtains the credentials of a role, which are then cached. As part of a request, that failure
+    /// would look like one of the S3 server.
+    async fn load_credentials(&self) -> Result<(), Error> {
+        let remedy = "Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or check the role of the \
+            instance, task or pod";
+        let loaded = self.store.credentials().get_credential().await;
+        loaded
+            .map(drop)
+            .map_err(|error| self.url.error_with_remedy("get credentials for", &error, remedy))
+    }
+
+    /// Requests `range`, or the whole object if the server does not support ranges. The result tells
+    /// which part it has.
+    async fn get(&self, range: Option<GetRange>) -> object_store::Result<GetResult> {
+        let options = GetOptions { range, ..GetOptions::default() };
+        match self.store.get_opts(&self.url.key, options).await {
+            Err(error) if failure::is_range_unsupported(&error) => {
+                self.store.get(&self.url.key).await
+            }
+            result => result,
+        }
     }
 
     /// Returns the object `name` under this prefix.
@@ -136,6 +173,7 @@ impl Location {
     /// # Errors
     /// Fails if the server is unreachable or rejects the request, as do the other operations.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
+        self.load_credentials().await?;
         let listed = self.store.list_with_delimiter(Some(&self.url.key)).await;
         let objects = listed.map_err(|error| self.url.error("list", &error))?.objects.into_iter();
         let entry = |object: ObjectMeta| Entry {
@@ -148,6 +186,7 @@ impl Location {
 
     /// Deletes the object. Succeeds if it does not exist.
     pub async fn delete(&self) -> Result<(), Error> {
+        self.load_credentials().await?;
         match self.store.delete(&self.url.key).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.url.error("delete", &error)),
@@ -159,7 +198,20 @@ impl Location {
         if bytes == 0 {
             return Ok(Some(Bytes::new()));
         }
-        match self.store.get_range(&self.url.key, 0..bytes).await {
+        self.load_credentials().await?;
+        let read = async {
+            let mut body = self.get(Some((0..bytes).into())).await?.into_stream();
+            let length = usize::try_from(bytes).unwrap_or(usize::MAX);
+            let mut head = Vec::new();
+            while head.len() < length
+                && let Some(chunk) = body.next().await
+            {
+                head.extend_from_slice(&chunk?);
+            }
+            head.truncate(length);
+            Ok(Bytes::from(head))
+        };
+        match read.await {
             Ok(head) => Ok(Some(head)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.url.error("read", &error)),
@@ -171,8 +223,11 @@ impl Location {
         if self.url.key.as_ref().is_empty() {
             return Ok(None);
         }
+        self.load_credentials().await?;
         match self.store.head(&self.url.key).await {
-            Ok(object) => Ok(Some(Download { location: self.clone(), object, offset: 0 })),
+            Ok(object) => {
+                Ok(Some(Download { location: self.clone(), object, offset: 0, response: None }))
+            }
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.url.error("read", &error)),
         }
@@ -195,18 +250,33 @@ impl Location {
             let reason = "the URL has no key. Add an object name".to_owned();
             return Err(Error { action: "write", url: self.url.clone(), reason });
         }
+        self.load_credentials().await?;
         let parts = self.store.put_multipart(&self.url.key).await;
         let parts = parts.map_err(|error| self.url.error("write", &error))?;
         Ok(Upload { url: self.url.clone(), multipart: parts, current_part: PutPayloadMut::new() })
     }
 }
 
-/// A download in progress. It fails if the object is replaced before it completes.
-#[derive(Debug)]
+/// A download in progress. It resumes after an interruption, unless the object has been replaced.
 pub struct Download {
     location: Location,
     object: ObjectMeta,
+    /// Number of bytes that the caller has received.
     offset: u64,
+    response: Option<Response>,
+}
+
+/// The unread part of a response.
+struct Response {
+    body: BoxStream<'static, object_store::Result<Bytes>>,
+    /// The position of its next byte in the object.
+    offset: u64,
+}
+
+impl fmt::Debug for Download {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Download").field("url", self.url()).finish_non_exhaustive()
+    }
 }
 
 impl Download {
@@ -215,20 +285,56 @@ impl Download {
         &self.location.url
     }
 
-    /// Returns the next part, or `None` at the end.
+    /// Returns the next part, which is never empty, or `None` at the end.
     pub async fn next_part(&mut self) -> Result<Option<Bytes>, Error> {
-        let range = self.offset..self.object.size.min(self.offset + PART_BYTES as u64);
-        if range.is_empty() {
-            return Ok(None);
+        let mut interruptions = 0;
+        while self.offset < self.object.size {
+            let mut response = match self.response.take() {
+                Some(response) => response,
+                None => self.request_rest().await?,
+            };
+            let error = match response.body.next().await {
+                Some(Ok(chunk)) => {
+                    // After an interruption, a server without ranges starts at the beginning.
+                    let repeated = self.offset.saturating_sub(response.offset);
+                    let repeated = usize::try_from(repeated).unwrap_or(usize::MAX);
+                    response.offset += chunk.len() as u64;
+                    self.response = Some(response);
+                    if repeated >= chunk.len() {
+                        continue;
+                    }
+                    let part = chunk.slice(repeated..);
+                    self.offset += part.len() as u64;
+                    return Ok(Some(part));
+                }
+                Some(Err(error)) => failure::cause(&error),
+                None => "the response ended".to_owned(),
+            };
+            interruptions += 1;
+            if interruptions > RETRIES_MAX {
+                return Err(self.error(format!(
+                    "the download stopped after {} of {} bytes: {error}. Check the network and the \
+                     server's log",
+                    self.offset, self.object.size
+                )));
+            }
         }
-        let Location { store, url } = &self.location;
-        let if_match = self.object.e_tag.clone();
-        let options =
-            GetOptions { if_match, range: Some(range.clone().into()), ..GetOptions::default() };
-        let part = async { store.get_opts(&url.key, options).await?.bytes().await };
-        let part = part.await.map_err(|error| url.error("read", &error))?;
-        self.offset = range.end;
-        Ok(Some(part))
+        Ok(None)
+    }
+
+    async fn request_rest(&mut self) -> Result<Response, Error> {
+        let range = (self.offset > 0).then_some(GetRange::Offset(self.offset));
+        let result = self.location.get(range).await;
+        let result = result.map_err(|error| self.url().error("read", &error))?;
+        let tags = result.meta.e_tag.as_ref().zip(self.object.e_tag.as_ref());
+        if result.meta.size != self.object.size || tags.is_some_and(|(new, old)| new != old) {
+            return Err(self.error("the object was replaced during the download. Try again".into()));
+        }
+        Ok(Response { offset: result.range.start, body: result.into_stream() })
+    }
+
+    fn error(&self, reason: String) -> Error {
+        Error { action: "read", url: self.url().clone(), reason }
     }
 }
 
@@ -270,31 +376,5 @@ impl Upload {
     async fn send_part(&mut self) -> Result<(), Error> {
         let part = std::mem::take(&mut self.current_part).freeze();
         self.multipart.put_part(part).await.map_err(|error| self.url.error("write", &error))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn urls_are_normalised_or_rejected() {
-        for (text, expected) in [
-            ("s3://bucket", Some("s3://bucket/")),
-            ("s3://bucket/a/b/", Some("s3://bucket/a/b")),
-            ("s3://bucket/a b", Some("s3://bucket/a b")),
-            ("s3://", None),
-            ("s3://host:9000/bucket", None),
-            ("s3://id:secret@bucket/a", None),
-            ("s3://bucket/a//b", None),
-            ("s3://bucket/../b", None),
-            ("gs://bucket/a", None),
-        ] {
-            assert_eq!(
-                text.parse::<Url>().ok().map(|url| url.to_string()).as_deref(),
-                expected,
-                "{text}"
-            );
-        }
     }
 }
