@@ -57,9 +57,8 @@ x-node: &node
       aliases: [nodes]
   mem_limit: 4g
   pids_limit: 2048
-  healthcheck:
-    <<: *healthcheck
-    test: [CMD, hearth, health]
+  # The image has the test.
+  healthcheck: *healthcheck
 
 x-node-environment: &node-environment
   HEARTH_INITIAL_CLUSTER: ${HEARTH_INITIAL_CLUSTER:-n1=n1:7080,n2=n2:7080,n3=n3:7080}

@@ -226,6 +226,7 @@ impl Problem {
 
     /// Returns whether the node does not know the request's path under `/v1/`, its method, or one of its
     /// parameters. For a request that this client built, the node is then older than the client.
+    #[doc(hidden)]
     pub fn is_unknown_request(&self) -> bool {
         // The codes also have other causes. Every release uses these words.
         let phrases = [

@@ -38,6 +38,8 @@ pub struct Health {
 
 /// Name of the check that an unreachable endpoint fails.
 const REACHABILITY_CHECK: &str = "reachable";
+/// Name of the check that a node with a damaged history fails, although it is ready.
+const HISTORY_CHECK: &str = "history";
 
 /// The probe result for one endpoint.
 #[derive(Serialize)]
@@ -70,12 +72,12 @@ impl Health {
         let client = &connection.client(output)?;
         let mut results = probe_all(client, Duration::MAX).await;
         check_etcd_api(client, &mut results).await;
-        for result in results.iter_mut().filter(|_| !self.ready) {
-            // A ready node may report warnings.
-            result.healthy &= result.failing.is_empty();
-        }
         if is_guess {
             replace_guesses(client, &mut results).await;
+        }
+        for result in &mut results {
+            result.failing.retain(|check| !self.ready || check.name != HISTORY_CHECK);
+            result.healthy = result.failing.is_empty();
         }
         if output.format == Format::Json {
             output.json(&results)?;
@@ -104,7 +106,9 @@ async fn replace_guesses(client: &Client, results: &mut Vec<EndpointHealth>) {
             None if is_probed => continue,
             None if member.disk_low => ("disk", "free space is below storage.disk_free_min"),
             None if member.state == MemberState::Quarantined => ("state", "it is quarantined"),
-            None if member.damaged_history_revision.is_some() => ("history", "it is damaged"),
+            None if member.damaged_history_revision.is_some() => {
+                (HISTORY_CHECK, "it is damaged. See `hearth status`")
+            }
             None => continue,
         };
         let failing = vec![FailedCheck { name: name.to_owned(), reason: reason.to_owned() }];

@@ -77,7 +77,7 @@ pub struct Cli {
 pub enum Command {
     /// Show the cluster's members, leader and quorum
     Status(status::Status),
-    /// Check that every endpoint is ready
+    /// Check that every endpoint is ready and has an intact history
     Health(health::Health),
     /// Manage cluster membership and leadership
     #[command(subcommand)]

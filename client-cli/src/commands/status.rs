@@ -35,8 +35,8 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         writes.\n\
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
-        Exits with code 1 if there is no quorum, a member is quarantined or has lost values or \
-        history, the node was removed, or the endpoints belong to different clusters.\n\
+        Exits with code 1 if there is no quorum, a member is quarantined or has lost values or a \
+        damaged history, the node was removed, or the endpoints belong to different clusters.\n\
         With -o json: the response of GET /v1/cluster.")]
 pub struct Status {
     /// Show all available columns
@@ -120,16 +120,8 @@ impl Status {
                 let remedy = "no member supplied a copy. Its log names the keys";
                 output.line(&(output.paint(Colour::Red, &heading) + remedy))?;
             }
-            if let Some(revision) = member.damaged_history_revision {
-                let heading =
-                    output.paint(Colour::Red, &format!("THE HISTORY OF {name} IS DAMAGED: "));
-                output.line(&format!(
-                    "{heading}it cannot read some changes up to revision {revision}, and fetches \
-                     them from an intact member. If there is none, give them up with `hearth kv \
-                     compact {revision}`"
-                ))?;
-            }
         }
+        print_damaged_histories(&cluster.members, output)?;
         output.line("")?;
         if let Some(reason) = &cluster.removed {
             let heading =
@@ -143,7 +135,7 @@ impl Status {
         if let Some(line) = describe_applications(cluster) {
             output.line(&escape_control_chars(&line))?;
         }
-        for node in &cluster.stale_nodes {
+        for node in &cluster.stale_release_nodes {
             let heading = format!("{} RUNS A STALE RELEASE: ", escape_control_chars(node));
             output.line(&format!(
                 "{}two newer versions have started, so it runs no backfill. Deploy the newest",
@@ -190,6 +182,33 @@ impl Status {
         print_table_scans(&cluster.table_scans, output)?;
         print_jobs(cluster, output)
     }
+}
+
+fn print_damaged_histories(members: &[Member], output: &mut Output<'_>) -> Result<(), Failure> {
+    let mut revisions = Vec::new();
+    for member in members {
+        if let Some(revision) = member.damaged_history_revision {
+            let name = escape_control_chars(&member.name);
+            let heading = output.paint(Colour::Red, &format!("THE HISTORY OF {name} IS DAMAGED: "));
+            output
+                .line(&format!("{heading}it cannot read some changes up to revision {revision}"))?;
+            revisions.push(revision);
+        }
+    }
+    let Some(lowest) = revisions.iter().min() else { return Ok(()) };
+    let others = members.iter().filter(|it| !it.awaited && it.damaged_history_revision.is_none());
+    // Prefer a reachable member.
+    let remedy = match others.min_by_key(|member| member.error.is_some()) {
+        Some(member) if member.error.is_none() => {
+            "a damaged member fetches the history by itself. Its log shows the progress".to_owned()
+        }
+        Some(member) => format!("start {}, which may have these changes", member.name),
+        None => format!(
+            "no member is intact. Undo or export what you need, then discard the history before \
+             revision {lowest}: hearth kv compact {lowest}"
+        ),
+    };
+    output.line(&escape_control_chars(&remedy))
 }
 
 fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(), Failure> {

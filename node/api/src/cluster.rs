@@ -65,7 +65,7 @@ pub struct ClusterStatus {
     /// The nodes that run no backfill, because two newer versions of the application have followed
     /// theirs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub stale_nodes: Vec<String>,
+    pub stale_release_nodes: Vec<String>,
     /// All voters and learners.
     pub members: Vec<Member>,
     /// The application's singletons. Absent if there are none.

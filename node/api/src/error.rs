@@ -92,7 +92,7 @@ codes! {
     OutOfBounds           "out_of_bounds"           409 stop
         "Sum out of bounds"
     Duplicate             "duplicate"               409 stop
-        "Duplicate value in a unique index"
+        "Duplicate key or value"
     IndexesFull           "indexes_full"            409 stop
         "Index limit reached"
     NameTaken             "name_taken"              409 stop

@@ -60,8 +60,8 @@ export function renderWarnings(cluster) {
     builds > 0 && warn(`${formatCount(builds, 'index build')} failed.`, 'Show indexes', '#indexes'),
     scans.some(scan => scan.rows_failed > 0) &&
       warn('Some rows fail a backfill, or the check of a new release.', 'Show them', '#backfills'),
-    cluster.stale_nodes &&
-      warn(`A stale release of the application runs on ${cluster.stale_nodes.join(', ')}, without its backfills.`,
+    cluster.stale_release_nodes &&
+      warn(`A stale release of the application runs on ${cluster.stale_release_nodes.join(', ')}, without its backfills.`,
         'Show the log', link('logs', { text: 'stale' })),
     jobs > 0 && warn(`${formatCount(jobs, 'job')} failed.`, 'Show queues', '#queues'),
   ];

@@ -90,7 +90,7 @@ impl ClusterCapacity {
         let memory_quota = memory_quotas.fold(self.own_memory_bytes_max, u64::min);
         self.memory_bytes_max.store(memory_quota, Ordering::Relaxed);
         if reports.members.is_empty() && reports.voter_sets.iter().any(|voters| voters.len() > 1) {
-            // Another leader may see the disks recover.
+            // This node does not lead, so it would miss the end of a shortage.
             self.low_since_revision.store(u64::MAX, Ordering::Relaxed);
         }
         self.reports.store(Arc::new(reports));
@@ -125,7 +125,11 @@ impl ClusterCapacity {
 
     /// Returns how much `history`, whose last revision is `current`, has grown, if a majority of the
     /// voters is known to be short of disk space. The first such call starts the count.
-    pub(crate) fn low_disk_growth(&self, history: &History, current: u64) -> Option<HistoryGrowth> {
+    pub(crate) fn track_low_disk_growth(
+        &self,
+        history: &History,
+        current: u64,
+    ) -> Option<HistoryGrowth> {
         let Some(disk) = self.majority_disk().filter(|disk| disk.is_low()) else {
             self.low_since_revision.store(u64::MAX, Ordering::Relaxed);
             return None;
@@ -133,7 +137,7 @@ impl ClusterCapacity {
         let since = self.low_since_revision.fetch_min(current, Ordering::Relaxed).min(current);
         let log = &history.log;
         let new_bytes = log.end() - log.seek(since + 1, 1);
-        // Earlier changes count too if they wait for space.
+        // Unwritten changes count too, because the next checkpoint needs space for them.
         let waiting_bytes = log.buffered_bytes().saturating_sub(SMALL_CHECKPOINT_BYTES_MAX);
         Some(HistoryGrowth {
             bytes: new_bytes.max(waiting_bytes).min(history.bytes()),
@@ -237,7 +241,8 @@ mod tests {
         let check = |is_low, voters, free: &[(u64, u64)]| {
             let reports: Vec<_> = free.iter().map(|&(id, free)| (id, free, 100)).collect();
             let capacity = capacity(is_low, voters, &reports);
-            let is_history_limited = capacity.low_disk_growth(&History::default(), 0).is_some();
+            let is_history_limited =
+                capacity.track_low_disk_growth(&History::default(), 0).is_some();
             (capacity.quorum_shortage().is_some(), is_history_limited)
         };
         assert_eq!(check(true, three, &[(2, 100), (3, 100)]), (false, false));

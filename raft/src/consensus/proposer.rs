@@ -295,7 +295,8 @@ impl Proposer {
         // Deletes add to the history, and must not fill the disk faster than it is compacted. The
         // caller retries, and the next compaction is at most half a second away.
         if shortage.is_some()
-            && let Some(growth) = self.capacity.low_disk_growth(&view.history, view.revision())
+            && let Some(growth) =
+                self.capacity.track_low_disk_growth(&view.history, view.revision())
             && growth.bytes > 2 * growth.bytes_max
         {
             return Err(ProposeError::NotLeader(None));

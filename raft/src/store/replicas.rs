@@ -318,8 +318,12 @@ mod tests {
         };
         let unreadable = ReplicaRequestV1::Unreadable { records: vec![(key(), 1)], revision };
         let report = RepairReport { repairs: 1, lost_values: 2 };
-        let space =
-            HistorySpaceV1 { free_bytes: 1, free_min: 2, reclaimable_bytes: 3, stuck_bytes: 4 };
+        let space = HistorySpaceV1 {
+            free_bytes: 1,
+            free_min: 2,
+            non_current_bytes: 3,
+            uncollectable_bytes: 4,
+        };
         let written = [
             ("value", codec::encode("", &value)),
             ("record", codec::encode("", &record)),

@@ -51,8 +51,8 @@ impl Attempt for RemoteAttempt {
         })
     }
 
-    /// Each read is a request, and most inserts succeed. After a conflict, only a read tells a duplicate
-    /// from another cause.
+    /// The first attempt lets the commit check the inserted keys, which saves requests. A retry reads them,
+    /// to tell a duplicate from a conflict.
     fn skips_insert_reads(&self) -> bool {
         self.is_first
     }

@@ -32,6 +32,7 @@ impl Compact {
         if !self.yes
             && let Some(history) = client.cluster().await?.history
             && let Some(hold_ms) = history.hold_ms
+            && self.revision > history.oldest_revision
         {
             let remaining = humantime::format_duration(Duration::from_secs(hold_ms.div_ceil(1000)));
             confirm(&format!(

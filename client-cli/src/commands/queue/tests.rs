@@ -16,7 +16,7 @@ fn status() -> Reply {
         "quorum": 1,
         "members": [{"name": "n1"}],
         "singletons": [{"name": "shop/clean", "node": "n1"}, {"name": "shop/\u{1b}", "node": null}],
-        "stale_nodes": ["n1"],
+        "stale_release_nodes": ["n1"],
         "table_scans": [
             {"table": "orders/", "node": "n1", "state": "failed", "rows_done": 9, "rows_remaining": 0,
                 "rows_changed": 0, "rows_unchanged": 0, "rows_failed": 1, "failures": [{"key": "orders/7", "error": "no \u{1b}"}]},

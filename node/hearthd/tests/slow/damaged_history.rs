@@ -198,7 +198,10 @@ async fn members_with_different_damage_lose_no_change() {
     }
 
     // This leaves the first node intact.
-    hearth(cluster, &format!("kv compact {} --yes", history.revision - 1)).expect_code(0);
+    let compact = format!("kv compact {}", history.revision - 1);
+    let status = hearth(cluster, "status").expect_code(1);
+    assert!(status.contains(&compact) && status.matches("kv compact").count() == 1, "{status}");
+    hearth(cluster, &format!("{compact} --yes")).expect_code(0);
     for client in cluster.clients() {
         client.wait_metric(DAMAGE_METRIC, |revision| revision == 0).await;
         assert_eq!(compacted_revision(&client).await, history.revision - 1);

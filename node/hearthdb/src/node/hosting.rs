@@ -72,7 +72,7 @@ impl Application {
         let version = app.program.version;
         let guard = ReleaseGuard::new(version, options.forces_backfills, state, context.store());
         if app.setup.is_none() && app.schema.is_empty() {
-            // `hearthd` and a node with `store_only` are no releases of the application.
+            // `hearthd` and a node with `store_only` run no application, so they record no release.
             if app.has_code() {
                 admit_without_tables(guard);
             }

@@ -105,7 +105,7 @@ impl TableScans {
         self.is_stale.load(Ordering::Relaxed)
     }
 
-    /// Sets [`TableScans::is_stale`], and returns whether that is news.
+    /// Sets [`TableScans::is_stale`], and returns `true` on the first call.
     pub fn mark_stale(&self) -> bool {
         !self.is_stale.swap(true, Ordering::Relaxed)
     }

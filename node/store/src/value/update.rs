@@ -52,8 +52,8 @@ where
 
 type MarkedEncoder<'a> = &'a dyn Fn() -> Result<String>;
 
-/// A value that may yet become an [`update`]. Its JSON alone would not do, because decoding that loses
-/// the computed fields.
+/// An encoded row, with what an [`update`] needs in case its put gets a revision. Its JSON alone would not
+/// do, because decoding that loses the computed fields.
 #[derive(Debug)]
 pub(crate) struct EncodedRow {
     pub json: Bytes,

@@ -33,7 +33,7 @@ type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 impl StateMachine {
     /// Applies and drains `batch`, in several steps if its changes are large.
     async fn apply_all(&mut self, batch: &mut Vec<PendingEntry>) -> io::Result<()> {
-        let _turn = self.handle.apply_turn().await;
+        let _guard = self.handle.lock_apply().await;
         if !batch.is_empty() {
             self.apply_with_io(batch).await?;
         }
@@ -85,8 +85,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     /// Freezes the state for the next checkpoint.
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        let mut turn = self.handle.apply_turn().await;
-        turn.frozen_index = self.handle.applied_index();
+        let mut guard = self.handle.lock_apply().await;
+        guard.frozen_index = self.handle.applied_index();
         CheckpointBuilder {
             checkpoints: Arc::clone(&self.checkpoints),
             state: self.handle.clone(),
@@ -137,7 +137,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             );
             return Err(io::Error::new(io::ErrorKind::InvalidData, reason));
         }
-        let _turn = self.handle.apply_turn().await;
+        let _guard = self.handle.lock_apply().await;
         let checkpoints = Arc::clone(&self.checkpoints);
         blocking(move || checkpoints.install(*received)).await??;
         self.handle.replace(&self.watches, |_| State::from_checkpointed(&view))?;

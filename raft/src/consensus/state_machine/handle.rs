@@ -83,15 +83,24 @@ struct Shared {
     hash_checks: HashChecks,
     quarantine: Quarantine,
     activity: Arc<Activity>,
-    apply_turn: Arc<tokio::sync::Mutex<ApplyTurn>>,
-    /// Has a receiver while checkpoints are [suspended](StateHandle::suspend_checkpoints).
-    suspensions: watch::Sender<()>,
+    apply_lock: Arc<tokio::sync::Mutex<ApplyLock>>,
+    are_checkpoints_suspended: AtomicBool,
+}
+
+/// Postpones the scheduled checkpoints until it is dropped.
+#[must_use]
+pub(crate) struct CheckpointSuspension<'a>(&'a AtomicBool);
+
+impl Drop for CheckpointSuspension<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
+    }
 }
 
 /// The exclusive right to apply entries to the state, to freeze it or to replace it with a checkpoint.
 /// Unlike the lock of the state, it is held during I/O.
 #[derive(Default)]
-pub(crate) struct ApplyTurn {
+pub(crate) struct ApplyLock {
     /// The log index at which the state was last frozen for a checkpoint.
     pub(crate) frozen_index: u64,
 }
@@ -161,18 +170,19 @@ impl StateHandle {
         &self.0.activity
     }
 
-    /// Waits for the [`ApplyTurn`].
-    pub(crate) async fn apply_turn(&self) -> OwnedMutexGuard<ApplyTurn> {
-        Arc::clone(&self.0.apply_turn).lock_owned().await
+    /// Waits for the [`ApplyLock`].
+    pub(crate) async fn lock_apply(&self) -> OwnedMutexGuard<ApplyLock> {
+        Arc::clone(&self.0.apply_lock).lock_owned().await
     }
 
-    /// Postpones the scheduled checkpoints until the result is dropped.
-    pub(crate) fn suspend_checkpoints(&self) -> impl Sized + use<> {
-        self.0.suspensions.subscribe()
+    /// Starts a suspension. Only one task may use this.
+    pub(crate) fn suspend_checkpoints(&self) -> CheckpointSuspension<'_> {
+        self.0.are_checkpoints_suspended.store(true, Ordering::Relaxed);
+        CheckpointSuspension(&self.0.are_checkpoints_suspended)
     }
 
     pub(crate) fn are_checkpoints_suspended(&self) -> bool {
-        !self.0.suspensions.is_closed()
+        self.0.are_checkpoints_suspended.load(Ordering::Relaxed)
     }
 
     /// Returns the log index of the last applied entry.
@@ -316,6 +326,7 @@ impl StateHandle {
         let (old, old_view, wakeups) = {
             let mut current = self.lock()?;
             let new = new(&current);
+            // A swapped checkpoint has the same contents, which need no new confirmation.
             if new.is_discarded || new.last_applied != current.last_applied {
                 self.0.is_confirmed.store(false, Ordering::SeqCst);
             }

@@ -1,13 +1,13 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
 //! This file applies entries. [`adapter`] implements openraft's traits, [`values`] reads large values
-//! outside the lock, and [`handle`] gives readers access to the state. [`substitution`] replaces the
+//! outside the lock, and [`handle`] gives readers access to the state. [`checkpoint_swap`] replaces the
 //! state's files with another member's.
 
 mod adapter;
+pub(crate) mod checkpoint_swap;
 mod handle;
 pub(crate) mod metrics;
-pub(crate) mod substitution;
 mod values;
 
 use std::io;
@@ -126,7 +126,8 @@ impl StateMachine {
             {
                 let ((commands, bytes), start) =
                     (entry_size(&entry.entry), state.history.log.end());
-                let compacted_revision = state.compacted_revision();
+                // A new cluster is at revision 1, so compacting that discards nothing.
+                let compacted_revision = state.compacted_revision().max(1);
                 let outcomes =
                     state.try_update(|state| apply_entry(state, entry, &mut self.changes))?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);

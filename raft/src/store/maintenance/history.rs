@@ -59,10 +59,13 @@ pub(crate) async fn compact(
             continue;
         };
         let is_held = state.with_state(|state| state.history_hold_ms(now_ms).is_some());
-        let mut revision = limiter.revision(is_held).await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to measure the disk space for the history; will retry");
-            0
-        });
+        let mut revision = match limiter.compaction_target(is_held).await {
+            Ok(target) => target.unwrap_or(0),
+            Err(error) => {
+                tracing::warn!(%error, "failed to measure the disk space for the history; will retry");
+                0
+            }
+        };
         let (history, current) =
             state.with_state(|state| (state.history.clone(), state.revision()));
         let compacted_revision = history.compacted_revision;

@@ -5,7 +5,16 @@
 //! falls to 5 GiB, and the leader compacts to 7/8 of that. The files are collected only later, and
 //! count as free until then. A compaction therefore never lowers the limit.
 //!
-//! Each voter measures its own disk, and the leader compacts as much as a majority needs.
+//! Each voter measures its own disk, and the leader compacts as much as a majority needs. A disk divides
+//! as follows, and the *space* for the history is all but the first and the last row:
+//!
+//! | Bytes | Meaning |
+//! |---|---|
+//! | current | The values that keys have. No compaction frees them. |
+//! | freeable | The retained changes, and the values that they replaced |
+//! | garbage | The same for compacted changes. A part may be *uncollectable* for now, and does not count. |
+//! | spare | The free space above `storage.disk_free_min` |
+//! | the rest | That minimum, the log, the key index and other programs |
 //!
 //! **Low disk.** The same rule applies, but without a lower bound, and it also counts the old values
 //! that only the history keeps. If the disk would stay low even without any history, a compaction does
@@ -49,25 +58,38 @@ pub(crate) struct HistoryLimits {
     pub(crate) bytes_max: Option<u64>,
 }
 
-impl HistoryLimits {
-    /// Returns the limit on the size, if the history and the free space of a disk that is not low take
-    /// `space_bytes` together.
-    fn bytes_max(self, space_bytes: u64, is_held: bool) -> u64 {
-        match self.bytes_max {
-            Some(bytes_max) if !is_held => bytes_max,
-            configured => configured.unwrap_or(DEFAULT_BYTES_MIN).max(share(space_bytes, is_held)),
+/// The limit on the size of the history, with or without a hold.
+#[derive(Debug, Clone, Copy)]
+struct SizeLimit {
+    /// `history.bytes_max`, or the lower bound of its default.
+    bytes: u64,
+    /// Whether `bytes` is the limit however much space the disks have.
+    is_fixed: bool,
+    /// The number of quarters of the space that the history may use.
+    quarters: u64,
+}
+
+impl SizeLimit {
+    fn new(limits: HistoryLimits, is_held: bool) -> Self {
+        Self {
+            bytes: limits.bytes_max.unwrap_or(DEFAULT_BYTES_MIN),
+            is_fixed: limits.bytes_max.is_some() && !is_held,
+            quarters: if is_held { 3 } else { 1 },
         }
+    }
+
+    fn share(self, space_bytes: u64) -> u64 {
+        space_bytes / 4 * self.quarters
+    }
+
+    /// Returns the limit on a disk that is not low.
+    fn bytes_max(self, space_bytes: u64) -> u64 {
+        if self.is_fixed { self.bytes } else { self.bytes.max(self.share(space_bytes)) }
     }
 }
 
-/// Returns the part of `space_bytes` that the history may use.
-fn share(space_bytes: u64, is_held: bool) -> u64 {
-    let quarter = space_bytes / 4;
-    if is_held { 3 * quarter } else { quarter }
-}
-
 /// Returns how far `bytes` are above 7/8 of `bytes_max`, or 0 if they are within the limit.
-fn excess(bytes: u64, bytes_max: u64) -> u64 {
+fn bytes_to_compact(bytes: u64, bytes_max: u64) -> u64 {
     if bytes > bytes_max { bytes - (bytes_max - bytes_max / 8) } else { 0 }
 }
 
@@ -78,9 +100,9 @@ pub(in crate::store) struct HistorySpaceV1 {
     /// The member's `storage.disk_free_min`.
     pub(in crate::store) free_min: u64,
     /// The part of the value files that is not a current value: the history, and garbage.
-    pub(in crate::store) reclaimable_bytes: u64,
+    pub(in crate::store) non_current_bytes: u64,
     /// The part of the garbage that the next collection will not free.
-    pub(in crate::store) stuck_bytes: u64,
+    pub(in crate::store) uncollectable_bytes: u64,
 }
 
 /// The size of the history, in bytes.
@@ -94,20 +116,23 @@ struct HistorySize {
 
 impl HistorySpaceV1 {
     /// Returns the number of bytes by which this member needs the history to shrink.
-    fn excess(self, size: HistorySize, limits: HistoryLimits, is_held: bool) -> u64 {
-        let space_bytes = (self.free_bytes + self.reclaimable_bytes).saturating_sub(self.free_min);
-        let usable_bytes = space_bytes.saturating_sub(self.stuck_bytes);
-        if self.free_bytes >= self.free_min {
-            // A delete takes no space for the values that it replaces, so it can be undone.
-            let bytes = size.bytes.min(size.freeable_bytes);
-            let usable_bytes = usable_bytes.saturating_sub(size.freeable_bytes - bytes);
-            let over_limit = excess(size.bytes, limits.bytes_max(usable_bytes, is_held));
-            over_limit.min(excess(bytes, share(usable_bytes, is_held)))
-        } else if space_bytes > 0 {
-            excess(size.freeable_bytes, share(usable_bytes, is_held))
-        } else {
-            0
+    fn excess_bytes(self, size: HistorySize, limit: SizeLimit) -> u64 {
+        let space_bytes = (self.free_bytes + self.non_current_bytes).saturating_sub(self.free_min);
+        if space_bytes == 0 {
+            // The disk would stay low without any history.
+            return 0;
         }
+        let usable_bytes = space_bytes.saturating_sub(self.uncollectable_bytes);
+        if self.free_bytes < self.free_min {
+            return bytes_to_compact(size.freeable_bytes, limit.share(usable_bytes));
+        }
+        // A delete needs no new space for the values that it replaces, so they count on neither side.
+        let old_value_bytes = size.freeable_bytes.saturating_sub(size.bytes);
+        let other_bytes = usable_bytes.saturating_sub(old_value_bytes);
+        let written = bytes_to_compact(size.bytes, limit.bytes_max(other_bytes));
+        let freeable =
+            bytes_to_compact(size.freeable_bytes - old_value_bytes, limit.share(other_bytes));
+        written.min(freeable)
     }
 }
 
@@ -116,23 +141,31 @@ impl GarbageCollector {
     pub(in crate::store) fn measure_space(&self) -> io::Result<HistorySpaceV1> {
         let (history, current_bytes) =
             self.state.with_state(|state| (state.history.clone(), state.stored_bytes));
-        // In this order, a file that is deleted meanwhile counts twice instead of not at all.
+        // Measure the files first. One that is deleted meanwhile then counts twice, which keeps history.
         let file_bytes = self.checkpoints.value_file_bytes()?;
         let free_bytes = free_disk_bytes(self.checkpoints.value_directory().root())?;
         let free_min = self.disk.space().free_min;
         let is_low = free_bytes < free_min;
         // A disk that has just become low is about to be collected more thoroughly.
         let (garbage_bytes, was_low) = *self.remaining_garbage.lock();
-        let mut stuck_bytes = if is_low && !was_low { 0 } else { garbage_bytes };
+        let mut uncollectable_bytes = if is_low && !was_low { 0 } else { garbage_bytes };
         // A low disk cannot wait until the rest of a file is compacted too.
         if is_low && let Some(segment) = history.log.segment_at(history.start()) {
-            let is_cold = segment.last_revision() <= history.compacted_revision;
-            stuck_bytes += if is_cold { 0 } else { history.start() - segment.start() };
+            let is_retained = segment.last_revision() > history.compacted_revision;
+            uncollectable_bytes += if is_retained { history.start() - segment.start() } else { 0 };
         }
         let value_bytes = file_bytes + history.log.buffered_bytes();
-        let reclaimable_bytes = value_bytes.saturating_sub(current_bytes);
-        Ok(HistorySpaceV1 { free_bytes, free_min, reclaimable_bytes, stuck_bytes })
+        let non_current_bytes = value_bytes.saturating_sub(current_bytes);
+        Ok(HistorySpaceV1 { free_bytes, free_min, non_current_bytes, uncollectable_bytes })
     }
+}
+
+/// A result of [`live_bytes_before`], which takes a scan of all keys but changes only with a compaction.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LiveBytes {
+    compacted_revision: u64,
+    start_address: u64,
+    bytes: u64,
 }
 
 /// Tells the leader how far to compact the history because of its size.
@@ -141,65 +174,72 @@ pub(crate) struct SizeLimiter {
     pub(crate) capacity: Arc<ClusterCapacity>,
     pub(crate) router: Arc<LeaderRouter>,
     pub(crate) collector: Arc<GarbageCollector>,
-    /// The last result of [`live_bytes_before`], with the compacted revision and the address.
-    pub(crate) live_bytes: Option<((u64, u64), u64)>,
+    pub(crate) live_bytes: Option<LiveBytes>,
 }
 
 impl SizeLimiter {
-    /// Returns the revision to compact, or 0 if the history is within its limits.
+    /// Returns the revision to compact, or `None` if the history is within its limits.
     ///
     /// # Errors
     /// Fails if this node's disk cannot be measured.
-    pub(super) async fn revision(&mut self, is_held: bool) -> io::Result<u64> {
-        let (history, current, current_bytes) = self
-            .collector
-            .state
-            .with_state(|state| (state.history.clone(), state.revision(), state.stored_bytes));
-        let low_disk_growth = self.capacity.low_disk_growth(&history, current);
+    pub(super) async fn compaction_target(&mut self, is_held: bool) -> io::Result<Option<u64>> {
+        let limit = SizeLimit::new(self.limits, is_held);
+        let (history, current) =
+            self.collector.state.with_state(|state| (state.history.clone(), state.revision()));
+        let low_disk_growth = self.capacity.track_low_disk_growth(&history, current);
         if low_disk_growth.is_some_and(|growth| growth.bytes > growth.bytes_max) {
-            return Ok(current);
+            return Ok(Some(current));
         }
         let is_low = low_disk_growth.is_some();
-        let bytes = history.bytes();
         // A new leader must not judge by its own disk alone.
         let spare_bytes = self.capacity.majority_spare_bytes().unwrap_or(u64::MAX);
-        let bytes_max = self.limits.bytes_max(spare_bytes.saturating_add(bytes), is_held);
-        // Unless the limit is fixed, this is an upper bound: it takes nothing for garbage.
-        let over_limit = excess(bytes, bytes_max);
-        let is_fixed = self.limits.bytes_max.is_some() && !is_held;
-        let by_setting = if is_fixed { revision_after(&history, over_limit) } else { 0 };
-        if !is_low && (is_fixed || over_limit == 0) {
-            return Ok(by_setting);
+        let bytes = history.bytes();
+        let excess_bytes =
+            bytes_to_compact(bytes, limit.bytes_max(spare_bytes.saturating_add(bytes)));
+        let mut target = revision_after(&history, excess_bytes).filter(|_| limit.is_fixed);
+        // The estimate above ignores garbage, so a history that is within it needs no measurement.
+        if is_low || !limit.is_fixed && excess_bytes > 0 {
+            target = target.max(self.target_of_disks(limit, is_low).await?);
         }
-        let Some(live_bytes) = self.live_bytes_before(&history).await? else {
-            return Ok(by_setting);
-        };
-        let freeable_bytes = (bytes + live_bytes).saturating_sub(current_bytes);
-        let size = HistorySize { bytes, freeable_bytes };
-        let excess_bytes = self.majority_excess(size, is_held).await?;
-        let mut by_disk = revision_after(&history, excess_bytes);
-        if is_low && by_disk > 0 {
-            let freeing = blocking(move || revision_that_replaces(&history, excess_bytes));
-            by_disk = by_disk.min(freeing.await?.unwrap_or(u64::MAX));
-        }
-        Ok(by_setting.max(by_disk).min(current))
+        Ok(target.map(|revision| revision.min(current)))
     }
 
-    /// Returns [`live_bytes_before`] for `history`, or `None` if that has just been compacted. The result
-    /// takes a scan of all keys, but changes only with a compaction.
-    async fn live_bytes_before(&mut self, history: &History) -> io::Result<Option<u64>> {
-        let start_of = |history: &History| (history.compacted_revision, history.start());
-        if self.live_bytes.is_none_or(|(start, _)| start != start_of(history)) {
-            let view = self.collector.state.with_state(State::clone);
-            let start = start_of(&view.history);
-            self.live_bytes = Some((start, blocking(move || live_bytes_before(&view)).await?));
+    /// Returns the revision that the disks of a majority need compacted, if any.
+    async fn target_of_disks(&mut self, limit: SizeLimit, is_low: bool) -> io::Result<Option<u64>> {
+        let (history, size) = self.measure_history().await?;
+        let excess_bytes = self.majority_excess_bytes(size, limit).await?;
+        let Some(target) = revision_after(&history, excess_bytes) else {
+            return Ok(None);
+        };
+        if !is_low {
+            return Ok(Some(target));
         }
-        let valid = self.live_bytes.filter(|(start, _)| *start == start_of(history));
-        Ok(valid.map(|(_, bytes)| bytes))
+        // A small delete may free all of the excess.
+        let earlier = blocking(move || revision_that_replaces(&history, excess_bytes)).await?;
+        Ok(Some(earlier.map_or(target, |revision| revision.min(target))))
+    }
+
+    async fn measure_history(&mut self) -> io::Result<(History, HistorySize)> {
+        let view = self.collector.state.with_state(State::clone);
+        let history = view.history.clone();
+        let current_bytes = view.stored_bytes;
+        let compacted_revision = history.compacted_revision;
+        let start_address = history.start();
+        let cached = self.live_bytes.filter(|live| {
+            live.compacted_revision == compacted_revision && live.start_address == start_address
+        });
+        let live_bytes = match cached {
+            Some(live) => live.bytes,
+            None => blocking(move || live_bytes_before(&view)).await?,
+        };
+        self.live_bytes = Some(LiveBytes { compacted_revision, start_address, bytes: live_bytes });
+        let bytes = history.bytes();
+        let freeable_bytes = (bytes + live_bytes).saturating_sub(current_bytes);
+        Ok((history, HistorySize { bytes, freeable_bytes }))
     }
 
     /// Returns the number of bytes by which a majority of the voters needs the history to shrink.
-    async fn majority_excess(&self, size: HistorySize, is_held: bool) -> io::Result<u64> {
+    async fn majority_excess_bytes(&self, size: HistorySize, limit: SizeLimit) -> io::Result<u64> {
         let collector = Arc::clone(&self.collector);
         let own = blocking(move || collector.measure_space()).await??;
         let membership = latest_membership(&self.router.raft);
@@ -210,7 +250,7 @@ impl SizeLimiter {
             Some((*id, codec::decode::<HistorySpaceV1>("history space", &response).ok()?))
         });
         let spaces = BTreeMap::from_iter(join_all(queries).await.into_iter().flatten());
-        let excess_of = |space: HistorySpaceV1| Reverse(space.excess(size, self.limits, is_held));
+        let excess_of = |space: HistorySpaceV1| Reverse(space.excess_bytes(size, limit));
         let of_member = |id, capacity: &CapacityV1| {
             // An older release reports only its disk. Its files are much like this node's.
             let (free_bytes, free_min) = (capacity.disk_free_bytes, capacity.disk_free_min);
@@ -233,13 +273,10 @@ fn live_bytes_before(state: &State) -> u64 {
     values.filter(|value| value.address < start).map(|value| u64::from(value.bytes)).sum()
 }
 
-/// Returns the revision that ends the oldest `bytes` of the history, or 0 for no bytes.
-fn revision_after(history: &History, bytes: u64) -> u64 {
-    if bytes == 0 {
-        return 0;
-    }
+/// Returns the revision that ends the oldest `bytes` of the history, or `None` for no bytes.
+fn revision_after(history: &History, bytes: u64) -> Option<u64> {
     let marked = history.log.revision_at_address(history.start().saturating_add(bytes));
-    marked.max(history.compacted_revision + 1)
+    (bytes > 0).then(|| marked.max(history.compacted_revision + 1))
 }
 
 /// Returns the first revision up to which the retained changes have replaced values of `bytes`. Blocks
@@ -261,7 +298,7 @@ pub(crate) fn retains_deletion(
     limits: HistoryLimits,
     spare_bytes: u64,
 ) -> bool {
-    let bytes_max = limits.bytes_max(spare_bytes, false);
+    let bytes_max = SizeLimit::new(limits, false).bytes_max(spare_bytes);
     let changes = state.client_keys(range).map(|(key, record)| deletion_log_bytes(key, record));
     limits.retention >= UNDO_RETENTION_MIN && changes.sum::<u64>() <= bytes_max - bytes_max / 4
 }
@@ -276,7 +313,7 @@ mod tests {
     const GIB: u64 = 1 << 30;
 
     fn revision_by_size(history: &History, bytes_max: u64) -> u64 {
-        revision_after(history, excess(history.bytes(), bytes_max))
+        revision_after(history, bytes_to_compact(history.bytes(), bytes_max)).unwrap_or(0)
     }
 
     #[test]
@@ -298,7 +335,8 @@ mod tests {
         {
             let bytes_max = configured.map(|gibibytes| gibibytes * GIB);
             let limits = HistoryLimits { retention: Duration::MAX, bytes_max };
-            let found = [false, true].map(|is_held| limits.bytes_max(space * GIB, is_held) / GIB);
+            let found = [false, true]
+                .map(|is_held| SizeLimit::new(limits, is_held).bytes_max(space * GIB) / GIB);
             assert_eq!(found, [expected, expected_if_held]);
         }
     }
@@ -324,11 +362,15 @@ mod tests {
             let space = HistorySpaceV1 {
                 free_bytes: free * GIB,
                 free_min: 100 * GIB,
-                reclaimable_bytes: (garbage + freeable) * GIB,
-                stuck_bytes: stuck * GIB,
+                non_current_bytes: (garbage + freeable) * GIB,
+                uncollectable_bytes: stuck * GIB,
             };
             let size = HistorySize { bytes: bytes * GIB, freeable_bytes: freeable * GIB };
-            assert_eq!(space.excess(size, limits, false), expected * GIB, "{case}");
+            assert_eq!(
+                space.excess_bytes(size, SizeLimit::new(limits, false)),
+                expected * GIB,
+                "{case}"
+            );
         }
     }
 

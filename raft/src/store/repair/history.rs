@@ -4,7 +4,7 @@
 //! like a value. The node instead fetches a whole checkpoint, as it does for damage at
 //! [startup](crate::store::startup::checkpoint_repair), and verifies every change and value in it. It
 //! serves, votes and applies entries meanwhile, and deletes nothing until it
-//! [substitutes](crate::consensus::state_machine::substitution) the copy.
+//! [swaps in](crate::consensus::state_machine::checkpoint_swap) the copy.
 //!
 //! **Known limitation.** One member must be intact. If all are damaged, each keeps what it has and
 //! reads the rest from the others, until a compaction has passed the damage of one.
@@ -30,7 +30,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::StateHandle;
-use crate::consensus::state_machine::substitution::SubstitutionError;
+use crate::consensus::state_machine::checkpoint_swap::SwapError;
 use crate::store::leader_router::{LeaderRouter, REPORT_TIMEOUT};
 use crate::store::maintenance::history::GarbageCollector;
 use crate::store::replicas;
@@ -80,23 +80,26 @@ pub(crate) struct HistoryRepairer {
 impl HistoryRepairer {
     /// Runs until the manifest cannot be written, and then sends the reason, which stops the node.
     pub(crate) async fn run(self, failure: watch::Sender<Option<String>>) {
-        let mut reported = None;
+        let mut logged = None;
         let mut retry_interval = RETRY_INTERVAL_MIN;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let damaged = damaged_revision(&self.collector.state);
-            let is_new = std::mem::replace(&mut reported, damaged) != damaged;
-            let Some(revision) = damaged else {
-                retry_interval = RETRY_INTERVAL_MIN;
+            let Some(revision) = damaged_revision(&self.collector.state) else {
+                (logged, retry_interval) = (None, RETRY_INTERVAL_MIN);
                 continue;
             };
-            if is_new {
+            let (sources, unusable) = self.find_sources().await;
+            let unusable = unusable.join(", ");
+            let situation = Some((revision, unusable.clone()));
+            if std::mem::replace(&mut logged, situation.clone()) != situation {
+                let action = if sources.is_empty() { "waiting for" } else { "fetching it from" };
                 tracing::error!(
-                    "the history up to revision {revision} is damaged; fetching it once a member has \
-                     an intact copy. If none has, run `hearth kv compact {revision}`"
+                    revision,
+                    unusable,
+                    "the history up to this revision is damaged; {action} an intact member. See `hearth \
+                     status`"
                 );
             }
-            let sources = self.intact_members().await;
             if sources.is_empty() {
                 continue;
             }
@@ -107,12 +110,12 @@ impl HistoryRepairer {
                     );
                     self.repairs.inc();
                 }
-                Err(SubstitutionError::Abandoned(error)) => {
+                Err(SwapError::Abandoned(error)) => {
                     tracing::warn!(%error, ?retry_interval, "failed to fetch the history; will retry");
                     tokio::time::sleep(retry_interval).await;
                     retry_interval = RETRY_INTERVAL_MAX.min(2 * retry_interval);
                 }
-                Err(SubstitutionError::Fatal(error)) => {
+                Err(SwapError::Fatal(error)) => {
                     failure.send_replace(Some(format!("failed to replace the history: {error}")));
                     return;
                 }
@@ -120,24 +123,34 @@ impl HistoryRepairer {
         }
     }
 
-    /// Returns the other members that respond and know of no damage, with the leader last.
-    async fn intact_members(&self) -> Vec<(u64, Member)> {
+    /// Returns the other members that know of no damage, with the leader last, and the reason for
+    /// each of the rest.
+    async fn find_sources(&self) -> (Vec<(u64, Member)>, Vec<String>) {
         let router = &self.router;
         let membership = self.collector.state.with_state(|state| Arc::clone(&state.membership));
         let others = membership.nodes().filter(|(id, _)| **id != router.peers.node_id);
         let checks = others.map(async |(id, member)| {
-            let report = replicas::fetch_report(&router.peers, *id, member).await?;
-            let is_intact =
-                report.lost_values == 0 && fetch_damage(router, *id, member).await.is_none();
-            is_intact.then(|| (*id, member.clone()))
+            let obstacle = match replicas::fetch_report(&router.peers, *id, member).await {
+                None => Some("is unreachable"),
+                Some(report) if report.lost_values > 0 => Some("has lost values"),
+                // An older release cannot tell, so its checkpoint is tried and verified.
+                Some(_) => fetch_damage(router, *id, member).await.map(|_| "is damaged too"),
+            };
+            (*id, member, obstacle)
         });
-        let mut members = Vec::from_iter(join_all(checks).await.into_iter().flatten());
+        let (mut sources, mut unusable) = (Vec::new(), Vec::new());
+        for (id, member, obstacle) in join_all(checks).await {
+            match obstacle {
+                None => sources.push((id, member.clone())),
+                Some(obstacle) => unusable.push(format!("{} {obstacle}", member.name)),
+            }
+        }
         let leader_id = router.leadership.borrow().leader_id();
-        members.sort_by_key(|(id, _)| Some(*id) == leader_id);
-        members
+        sources.sort_by_key(|(id, _)| Some(*id) == leader_id);
+        (sources, unusable)
     }
 
-    async fn repair(&self, sources: Vec<(u64, Member)>) -> Result<(), SubstitutionError> {
+    async fn repair(&self, sources: Vec<(u64, Member)>) -> Result<(), SwapError> {
         let GarbageCollector { state, checkpoints, watches, disk, .. } = &*self.collector;
         self.check_space()?;
         let _suspension = state.suspend_checkpoints();
@@ -155,7 +168,12 @@ impl HistoryRepairer {
         let applied = tokio::time::timeout(CHECKPOINT_TIMEOUT, applied).await;
         applied.map_err(|_| io::Error::other("this node is behind the member's checkpoint"))?;
         state
-            .substitute(received, self.log.clone(), Arc::clone(checkpoints), Arc::clone(watches))
+            .swap_checkpoint(
+                received,
+                self.log.clone(),
+                Arc::clone(checkpoints),
+                Arc::clone(watches),
+            )
             .await?;
         // This tells openraft of the checkpoint. An error means that Raft has stopped.
         drop(self.router.raft.trigger().snapshot().await);
@@ -186,10 +204,11 @@ impl HistoryRepairer {
         let peers = &self.router.peers;
         let deadline = Instant::now() + CHECKPOINT_TIMEOUT;
         loop {
-            let frozen_index = state.apply_turn().await.frozen_index;
+            let frozen_index = state.lock_apply().await.frozen_index;
             let index_min = frozen_index.max(checkpoints.last_position().index()) + 1;
             if state.applied_index() < index_min {
-                // An idle cluster needs one more entry. After a failure, the next round tries again.
+                // An idle cluster needs one more entry, which a compaction that changes nothing provides.
+                // After a failure, the next round tries again.
                 let no_op = Command::encode(&Op::compact(0))?;
                 drop(self.router.try_write(no_op, Instant::now() + CHECK_INTERVAL).await);
             }

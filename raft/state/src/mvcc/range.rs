@@ -172,6 +172,7 @@ impl<'a> Snapshot<'a> {
             if !deletion.key.is_internal() {
                 deleted.push((deletion.key, deletion.address));
             }
+            // Trim at twice the size, and narrow the range so that later blocks are skipped.
             if deleted.len() / 2 > keys_max {
                 deleted.sort_unstable_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
                 let (surplus, _) = &deleted[keys_max];

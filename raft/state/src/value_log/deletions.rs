@@ -1,10 +1,10 @@
 //! Finds the deletions of a few keys in a value file, without reading its whole index.
 //!
 //! The index ends with the list of deletions, in the order of their changes. That list is read in
-//! *blocks*. A block's outline has its first and last key in byte order, and a Bloom filter. For
-//! example, a get among 400,000 deletions checks 1,563 outlines and reads about five blocks.
+//! *blocks*. A block's summary has its lowest and highest key, and a Bloom filter. For
+//! example, a get among 400,000 deletions checks 1,563 summaries and reads about five blocks.
 //!
-//! The outlines take about two bytes per deletion. They are not stored: they share the value cache,
+//! The summaries take about two bytes per deletion. They are not stored: they share the value cache,
 //! and are derived from the index again after a miss.
 
 use std::io;
@@ -22,7 +22,7 @@ use crate::value_log::{Deletion, ValueFile};
 const BLOCK_DELETIONS: usize = 256;
 /// Size of a block's filter. With four bits per key, it has 0.24 % false positives.
 const FILTER_BYTES: usize = 512;
-/// The address under which the outlines of a file are cached. No value has it.
+/// The address under which the summaries of a file are cached. No value has it.
 const CACHE_ADDRESS: u64 = u64::MAX;
 
 /// Selects deletions.
@@ -30,7 +30,7 @@ const CACHE_ADDRESS: u64 = u64::MAX;
 pub(crate) struct DeletionQuery {
     pub range: KeyRange,
     /// The last revision that may have created the key.
-    pub created_revision: u64,
+    pub created_revision_max: u64,
     /// The revisions that may have deleted the key. They must not be compacted.
     pub revisions: RangeInclusive<u64>,
     /// Whether the caller narrows `range` from its start, and so wants the last keys first.
@@ -40,22 +40,22 @@ pub(crate) struct DeletionQuery {
 impl DeletionQuery {
     pub(crate) fn new(
         range: KeyRange,
-        created_revision: u64,
+        created_revision_max: u64,
         revisions: RangeInclusive<u64>,
     ) -> Self {
-        Self { range, created_revision, revisions, reverse: false }
+        Self { range, created_revision_max, revisions, reverse: false }
     }
 
     pub(crate) fn selects(&self, key: &[u8], created_revision: u64, revision: u64) -> bool {
-        created_revision <= self.created_revision
+        created_revision <= self.created_revision_max
             && self.revisions.contains(&revision)
             && self.range.contains(key)
     }
 }
 
-/// The outline of a block.
+/// The summary of a block.
 #[derive(Serialize, Deserialize)]
-struct Outline<'a> {
+struct BlockSummary<'a> {
     /// The position of the block in its file.
     offset: u64,
     bytes: usize,
@@ -63,9 +63,9 @@ struct Outline<'a> {
     /// The hash of the block, after it is prefixed with `count` to make a list.
     digest: u64,
     #[serde(with = "serde_bytes")]
-    first_key: &'a [u8],
+    min_key: &'a [u8],
     #[serde(with = "serde_bytes")]
-    last_key: &'a [u8],
+    max_key: &'a [u8],
     #[serde(with = "serde_bytes")]
     filter: &'a [u8],
 }
@@ -73,14 +73,14 @@ struct Outline<'a> {
 /// The layout of a [`Deletion`], decoded without an allocation.
 type BorrowedDeletion<'a> = (&'a [u8], u64, u64, u64);
 
-impl Outline<'_> {
+impl BlockSummary<'_> {
     /// Returns whether the block may have a key in `range`. If the range is a single key, `key_hash`
     /// is its hash.
     fn may_have(&self, range: &KeyRange, key_hash: Option<u64>) -> bool {
         let is_set = |(byte, mask): (usize, u8)| self.filter[byte] & mask != 0;
         key_hash.is_none_or(|hash| filter_bits(hash).into_iter().all(is_set))
-            && *range.start <= *self.last_key
-            && range.end.as_ref().is_none_or(|end| *self.first_key < **end)
+            && *range.start <= *self.max_key
+            && range.end.as_ref().is_none_or(|end| *self.min_key < **end)
     }
 }
 
@@ -93,11 +93,11 @@ fn filter_bits(key_hash: u64) -> [(usize, u8); 4] {
 }
 
 impl ValueFile {
-    /// Derives and caches the outlines of this finished file, whose index has `deletions`.
-    pub(super) fn cache_outlines(&self, deletions: &[Deletion]) -> io::Result<Bytes> {
+    /// Derives and caches the summaries of this finished file, whose index has `deletions`.
+    pub(super) fn cache_summaries(&self, deletions: &[Deletion]) -> io::Result<Bytes> {
         let blocks = deletions.chunks(BLOCK_DELETIONS);
         let filters = Vec::from_iter(blocks.clone().map(build_filter));
-        let mut outlines = Vec::with_capacity(filters.len());
+        let mut summaries = Vec::with_capacity(filters.len());
         // The last deletion ends the file.
         let mut offset = self.descriptor().bytes;
         for (block, filter) in blocks.zip(&filters).rev() {
@@ -106,18 +106,18 @@ impl ValueFile {
             let bytes = list.len() - list_header(count)?.len();
             let keys = block.iter().map(|deletion| &*deletion.key);
             offset -= bytes as u64;
-            outlines.push(Outline {
+            summaries.push(BlockSummary {
                 offset,
                 bytes,
                 count,
                 digest: xxh3_64(&list),
-                first_key: keys.clone().min().unwrap_or_default(),
-                last_key: keys.max().unwrap_or_default(),
+                min_key: keys.clone().min().unwrap_or_default(),
+                max_key: keys.max().unwrap_or_default(),
                 filter,
             });
         }
-        outlines.reverse();
-        let encoded = Bytes::from(codec::encode_v2("outlines", &outlines)?);
+        summaries.reverse();
+        let encoded = Bytes::from(codec::encode_v2("summaries", &summaries)?);
         self.directory.cache.insert((self.number, CACHE_ADDRESS), encoded.clone());
         Ok(encoded)
     }
@@ -135,18 +135,18 @@ impl ValueFile {
     ) -> io::Result<()> {
         let encoded = match self.directory.cache.get(&(self.number, CACHE_ADDRESS)) {
             Some(cached) => cached,
-            None => self.cache_outlines(&self.read_with_retry(Self::read_index)?.deletions)?,
+            None => self.cache_summaries(&self.read_with_retry(Self::read_index)?.deletions)?,
         };
-        let mut outlines: Vec<Outline<'_>> = codec::decode_v2("outlines", &encoded)?;
+        let mut summaries: Vec<BlockSummary<'_>> = codec::decode_v2("summaries", &encoded)?;
         if query.reverse {
-            outlines.reverse();
+            summaries.reverse();
         }
         let key_hash = query.range.is_single().then(|| xxh3_64(&query.range.start));
-        for outline in &outlines {
-            if !outline.may_have(&query.range, key_hash) {
+        for summary in &summaries {
+            if !summary.may_have(&query.range, key_hash) {
                 continue;
             }
-            let list = self.read_with_retry(|file| file.read_block(outline))?;
+            let list = self.read_with_retry(|file| file.read_block(summary))?;
             let block: Vec<BorrowedDeletion<'_>> = codec::decode_v2("deletions", &list)?;
             for (key, created_revision, revision, address) in block {
                 if query.selects(key, created_revision, revision) {
@@ -160,12 +160,12 @@ impl ValueFile {
     }
 
     /// Returns a verified block as an encoded list.
-    fn read_block(&self, outline: &Outline<'_>) -> io::Result<Vec<u8>> {
-        let mut list = list_header(outline.count)?;
+    fn read_block(&self, summary: &BlockSummary<'_>) -> io::Result<Vec<u8>> {
+        let mut list = list_header(summary.count)?;
         let header_bytes = list.len();
-        list.resize(header_bytes + outline.bytes, 0);
-        self.read_at(&self.open_for_reading()?, &mut list[header_bytes..], outline.offset)?;
-        if xxh3_64(&list) != outline.digest {
+        list.resize(header_bytes + summary.bytes, 0);
+        self.read_at(&self.open_for_reading()?, &mut list[header_bytes..], summary.offset)?;
+        if xxh3_64(&list) != summary.digest {
             return Err(self.corruption_error("the checksum of its deletions does not match"));
         }
         Ok(list)

@@ -388,7 +388,8 @@ impl ValueLog {
         mark.map_or(0, |mark| mark.revision)
     }
 
-    /// Returns the revision up to which a change or its value is known to be unreadable, or 0.
+    /// Returns the revision up to which a change or its value is known to be unreadable, or 0. It
+    /// includes the [`ValueLog::lost_revision`], up to which the indexes of the files are gone as well.
     pub fn damaged_revision(&self) -> u64 {
         let files = self.segments.iter().filter_map(|segment| segment.file());
         files.map(|file| file.damaged_revision()).fold(self.lost_revision(), u64::max)

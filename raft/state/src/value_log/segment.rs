@@ -258,7 +258,8 @@ impl Segment {
         query: &mut DeletionQuery,
         visit: &mut impl FnMut(Deletion, &mut KeyRange),
     ) -> io::Result<()> {
-        if !self.contents.read().summary.may_have_deletion(&query.range, query.created_revision) {
+        if !self.contents.read().summary.may_have_deletion(&query.range, query.created_revision_max)
+        {
             return Ok(());
         }
         self.file().ok_or(io::ErrorKind::NotFound)?.visit_deletions(query, visit)
@@ -269,7 +270,7 @@ impl Segment {
         let deletions = std::mem::take(&mut self.contents.write().index.deletions);
         if let Some(file) = self.file().filter(|_| !deletions.is_empty()) {
             // The first read repeats this if it fails, and reports the error.
-            drop(file.cache_outlines(&deletions));
+            drop(file.cache_summaries(&deletions));
         }
     }
 

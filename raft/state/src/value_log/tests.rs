@@ -645,7 +645,7 @@ fn pages_of_an_evicted_revision_have_every_deleted_key() {
                 if !page.has_more {
                     break;
                 }
-                // The outlines are derived again.
+                // The summaries are derived again.
                 if rng.random_ratio(1, 20) {
                     disk.directory.cache.clear();
                 }

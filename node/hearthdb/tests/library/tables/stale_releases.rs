@@ -66,19 +66,19 @@ async fn deposit(cluster: &Cluster) {
     cluster.store(0).put(JSON.key(1), &json!({"cents": 700})).await.unwrap();
 }
 
-async fn stale_nodes(cluster: &Cluster, node: usize) -> Value {
-    api(cluster, node).get_json("/v1/cluster").await.unwrap()["stale_nodes"].take()
+async fn stale_release_nodes(cluster: &Cluster, node: usize) -> Value {
+    api(cluster, node).get_json("/v1/cluster").await.unwrap()["stale_release_nodes"].take()
 }
 
 async fn assert_stale(cluster: &Cluster) {
     assert_eq!(stored(cluster, 1).await["cents"], 700);
-    assert_eq!(stale_nodes(cluster, 0).await, json!(["n1"]));
+    assert_eq!(stale_release_nodes(cluster, 0).await, json!(["n1"]));
     assert_eq!(table_scans(cluster, 0).await[0]["state"], "stopped");
 }
 
 async fn assert_backfill_has_run(cluster: &Cluster) {
     assert_eq!(stored(cluster, 1).await["cents"], 0);
-    assert_eq!(stale_nodes(cluster, 0).await, Value::Null);
+    assert_eq!(stale_release_nodes(cluster, 0).await, Value::Null);
 }
 
 #[tokio::test]
@@ -172,7 +172,7 @@ async fn a_running_node_stops_when_the_second_newer_version_starts() {
 
     // A release without backfills is reported too.
     cluster.upgrade_node(2, later("4")).await.unwrap();
-    let is_reported = async || stale_nodes(&cluster, 2).await == json!(["n1", "n2"]);
+    let is_reported = async || stale_release_nodes(&cluster, 2).await == json!(["n1", "n2"]);
     wait_until("both nodes are reported", is_reported).await;
 }
 

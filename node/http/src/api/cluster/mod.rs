@@ -40,7 +40,7 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let (status, mut table_scans, stale_nodes) = tokio::join!(
+    let (status, mut table_scans, stale_release_nodes) = tokio::join!(
         collect_status(&caller.node),
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
@@ -57,7 +57,7 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
         }
     }
     let unready_indexes = indexes::unready(&caller, &store.unchecked_view());
-    Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_nodes, ..status? }))
+    Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_release_nodes, ..status? }))
 }
 
 /// Returns the status without the indexes and the table scans, whose failures name keys.
@@ -110,7 +110,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         queues: node.jobs.queues(store),
         unready_indexes: Vec::new(),
         table_scans: Vec::new(),
-        stale_nodes: Vec::new(),
+        stale_release_nodes: Vec::new(),
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))

@@ -1,4 +1,4 @@
-//! Substitutes another member's checkpoint for this node's, without Raft noticing.
+//! Swaps this node's checkpoint for another member's, without Raft noticing.
 //!
 //! A snapshot is ahead of the node that installs it. This checkpoint is not, because the node has kept
 //! applying entries during the transfer. If the checkpoint ends at entry 100 and the node has reached
@@ -26,30 +26,30 @@ use crate::consensus::state_machine::{DecodedEntry, StateHandle, apply_entry};
 /// Size of the replayed changes at which they are written to disk.
 const BUFFERED_BYTES_MAX: u64 = 32 << 20;
 
-/// The reason why a checkpoint was not substituted.
+/// The reason why a checkpoint was not swapped in.
 #[derive(Debug)]
-pub(crate) enum SubstitutionError {
+pub(crate) enum SwapError {
     /// Nothing has changed, and a later attempt may succeed.
     Abandoned(io::Error),
     /// The manifest may have been replaced, so the node must stop.
     Fatal(io::Error),
 }
 
-impl From<io::Error> for SubstitutionError {
+impl From<io::Error> for SwapError {
     fn from(error: io::Error) -> Self {
         Self::Abandoned(error)
     }
 }
 
 /// A received state that is catching up with the live one. Dropping it deletes its files.
-struct Substitute {
+struct Replacement {
     state: State,
     live: StateHandle,
     log: LogStore,
     checkpoints: Arc<Checkpoints>,
 }
 
-impl Drop for Substitute {
+impl Drop for Replacement {
     fn drop(&mut self) {
         self.state.history.log.mark_obsolete();
     }
@@ -58,31 +58,31 @@ impl Drop for Substitute {
 impl StateHandle {
     /// Replaces the state and the checkpoint with `received`, whose last entry this node must have
     /// applied. Delays the apply loop while it replays the last entries.
-    pub(crate) async fn substitute(
+    pub(crate) async fn swap_checkpoint(
         &self,
         received: ReceivedSnapshot,
         log: LogStore,
         checkpoints: Arc<Checkpoints>,
         watches: Arc<Watches>,
-    ) -> Result<(), SubstitutionError> {
+    ) -> Result<(), SwapError> {
         let state = State::from_checkpointed(received.view());
-        let mut substitute = Substitute { state, live: self.clone(), log, checkpoints };
-        let approach = move || substitute.approach().map(|()| substitute);
-        let mut substitute = run_with_priority("repair", Priority::Normal, approach).await?;
-        let turn = self.apply_turn().await;
-        // The thread owns the turn, so that not even a shutdown can freeze the old state in between.
+        let mut replacement = Replacement { state, live: self.clone(), log, checkpoints };
+        let catch_up = move || replacement.catch_up().map(|()| replacement);
+        let mut replacement = run_with_priority("repair", Priority::Normal, catch_up).await?;
+        let guard = self.lock_apply().await;
+        // The thread owns the guard, so that not even a shutdown can freeze the old state in between.
         let finish = move || {
-            let installed = substitute.install(received, turn.frozen_index, &watches);
-            drop(turn);
+            let installed = replacement.install(received, guard.frozen_index, &watches);
+            drop(guard);
             Ok(installed)
         };
         run_with_priority("repair", Priority::Normal, finish).await?
     }
 }
 
-impl Substitute {
+impl Replacement {
     /// Replays entries beside the apply loop, for as long as each pass halves the backlog.
-    fn approach(&mut self) -> io::Result<()> {
+    fn catch_up(&mut self) -> io::Result<()> {
         let mut previous_backlog = u64::MAX;
         loop {
             let backlog = self.live.applied_index().saturating_sub(self.state.applied_index());
@@ -94,13 +94,13 @@ impl Substitute {
         }
     }
 
-    /// Replays the last entries, and makes the state live. The caller must have the apply turn.
+    /// Replays the last entries, and makes the state live. The caller must have the apply lock.
     fn install(
         &mut self,
         received: ReceivedSnapshot,
         frozen_index: u64,
         watches: &Watches,
-    ) -> Result<(), SubstitutionError> {
+    ) -> Result<(), SwapError> {
         let own_index = frozen_index.max(self.checkpoints.last_position().index());
         if received.view().applied_index() <= own_index {
             return Err(
@@ -114,8 +114,8 @@ impl Substitute {
         }
         // From here on, the manifest may list the files.
         let state = std::mem::take(&mut self.state);
-        self.checkpoints.install(received).map_err(SubstitutionError::Fatal)?;
-        self.live.replace(watches, |_| state).map_err(SubstitutionError::Fatal)
+        self.checkpoints.install(received).map_err(SwapError::Fatal)?;
+        self.live.replace(watches, |_| state).map_err(SwapError::Fatal)
     }
 
     /// Applies the entries that the live state has at this moment.
