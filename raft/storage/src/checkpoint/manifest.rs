@@ -247,26 +247,31 @@ impl ManifestV3 {
 /// Returns whether `bytes` are the intact manifest of another version of Hearth.
 pub(super) fn is_other_version(bytes: &[u8]) -> bool {
     let [name @ .., known] = MAGIC;
-    let Some((version, mut frame)) = bytes.strip_prefix(name).and_then(<[u8]>::split_first) else {
+    let Some(version) = bytes.strip_prefix(name).and_then(<[u8]>::first) else {
         return false;
     };
     // Erased storage reads as one of these, so they are never used as versions.
     if matches!(version, 0x00 | 0xff) {
         return false;
     }
-    let has_checksum = frames::read(&mut frame, 0, &mut Vec::new()).is_ok() && frame.is_empty();
     let is_current_layout = ManifestV3::parse(&[MAGIC, &bytes[MAGIC.len()..]].concat()).is_ok();
     match (version ^ known).count_ones() {
-        0 => has_checksum && !is_current_layout,
+        0 => has_checksum(bytes) && !is_current_layout,
         // No checksum covers the version. One flipped bit is corruption, unless it gives the next.
         1 if is_current_layout => *version == known + 1,
         _ => true,
     }
 }
 
-/// Like [`is_other_version`], but excludes older versions.
+/// Like [`is_other_version`], but excludes older versions, and anything without a valid checksum. The
+/// answer rules out even a rejoin.
 pub(super) fn is_newer_version(bytes: &[u8]) -> bool {
-    is_other_version(bytes) && !bytes.starts_with(OLDER_MAGIC)
+    is_other_version(bytes) && !bytes.starts_with(OLDER_MAGIC) && has_checksum(bytes)
+}
+
+fn has_checksum(bytes: &[u8]) -> bool {
+    let mut frame = bytes.get(MAGIC.len()..).unwrap_or_default();
+    frames::read(&mut frame, 0, &mut Vec::new()).is_ok() && frame.is_empty()
 }
 
 pub(super) fn path(dir: &Path) -> PathBuf {

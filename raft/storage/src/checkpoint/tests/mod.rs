@@ -343,6 +343,7 @@ fn manifest_erased_from_its_version_onwards_is_corrupt() {
     for (byte, is_other_version) in [(0x00, false), (0xff, false), (0x01, true), (0x03, true)] {
         let bytes = [b"HEARTHM".as_slice(), &[byte; 100]].concat();
         assert_eq!(manifest::is_other_version(&bytes), is_other_version, "{byte:#x}");
+        assert!(!manifest::is_newer_version(&bytes), "{byte:#x}");
     }
 }
 

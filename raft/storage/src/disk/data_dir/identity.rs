@@ -165,11 +165,19 @@ fn read_identity_json(dir: &Path) -> io::Result<String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return copy.ok_or(error),
         read => read?,
     };
-    check_format(&path, &bytes)?;
+    if !copy.as_ref().is_some_and(|copy| differs_in_one_bit(copy.as_bytes(), &bytes)) {
+        check_format(&path, &bytes)?;
+    }
     match copy {
         Some(copy) => Ok(copy),
         None => String::from_utf8(bytes).map_err(corruption),
     }
+}
+
+/// A flipped bit can turn the level 10 into 30, and the file has no checksum.
+fn differs_in_one_bit(left: &[u8], right: &[u8]) -> bool {
+    let bits = left.iter().zip(right).map(|(left, right)| (left ^ right).count_ones());
+    left.len() == right.len() && bits.sum::<u32>() == 1
 }
 
 /// Fails if `json` has a newer feature level. Ignores its other members, which may have changed.

@@ -127,6 +127,7 @@ fn directory_is_accessible_only_to_owner() {
 
 #[tokio::test]
 async fn copy_repairs_any_bit_of_the_identity() {
+    let identity = || Identity { feature_level: LEVEL_LATEST, ..identity() };
     let path = TempDir::new().unwrap();
     let dir = Arc::new(DataDir::open(path.path(), "n1").unwrap().0);
     dir.subdirectory(LOG_DIR).unwrap();
