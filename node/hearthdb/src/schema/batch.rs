@@ -14,6 +14,7 @@ use hearthdb_store::{Code, Error, Store, Transaction};
 use tokio::time::sleep;
 
 use crate::schema::guard::ReleaseGuard;
+use crate::schema::release::{ReleaseRecord, add_release};
 use crate::schema::scan::{describe, describe_panic};
 
 /// Maximum number of rows in a transaction. With twice as many, the p99 of reads more than doubles.
@@ -100,11 +101,17 @@ impl BatchWriter {
                     return Err(BatchError::Stale);
                 }
                 let mut outcomes = Vec::new();
+                let mut earlier_outcomes = Vec::new();
                 for key in keys.iter() {
                     for predecessor in predecessors.iter() {
-                        fill_row(&**predecessor, tx, key).await?;
+                        earlier_outcomes.push(fill_row(&**predecessor, tx, key).await?);
                     }
                     outcomes.push(fill_row(&*backfill, tx, key).await?);
+                }
+                // Its changes need protection even if this release never passes the row check.
+                let mut all_outcomes = outcomes.iter().chain(&earlier_outcomes);
+                if all_outcomes.any(|outcome| matches!(outcome, FillOutcome::Changed)) {
+                    add_release(tx, ReleaseRecord::unchecked(guard.version)).await?;
                 }
                 Ok(outcomes)
             });

@@ -15,7 +15,7 @@ use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::{Result, Store, Transaction};
 use tokio::time::sleep;
 
-use crate::schema::release::{RELEASES, ReleaseRecord, none_if_undecodable};
+use crate::schema::release::{RELEASES, ReleaseRecord, with_remedy};
 
 /// The number of newer versions that make a release stale.
 const STALE_AFTER_VERSIONS: usize = 2;
@@ -51,7 +51,7 @@ impl ReleaseGuard {
         if self.is_forced {
             return Ok(false);
         }
-        let releases = none_if_undecodable(tx.get(RELEASES).await)?.unwrap_or_default();
+        let releases = tx.get(RELEASES).await.map_err(with_remedy)?.unwrap_or_default();
         Ok(newer_versions(&releases, self.version).len() >= STALE_AFTER_VERSIONS)
     }
 
@@ -65,7 +65,7 @@ impl ReleaseGuard {
         let mut newer = Vec::new();
         // Only a stale release asks the leader, in case an operator has changed the key.
         for get in [self.store.get(RELEASES).local(), self.store.get(RELEASES)] {
-            let Some(releases) = none_if_undecodable(get.await)? else { return Ok(false) };
+            let Some(releases) = get.await.map_err(with_remedy)? else { return Ok(false) };
             newer = newer_versions(&releases.value, self.version);
             if newer.len() < STALE_AFTER_VERSIONS {
                 return Ok(false);
@@ -77,8 +77,9 @@ impl ReleaseGuard {
                 newer_versions = newer.len(),
                 newest = newer.last(),
                 "this release is stale, so it runs no backfill, which could undo the changes of the \
-                 newer ones. Its routes and jobs still run. Deploy the newest release on this node. \
-                 To run the backfills anyway, restart it with --force-backfills"
+                 newer ones. Its routes and jobs still run, and it creates the indexes that it \
+                 declares. Deploy the newest release on this node. To run the backfills anyway, \
+                 restart it with --force-backfills"
             );
         }
         Ok(true)

@@ -56,6 +56,11 @@ pub(super) struct ReleaseRecord {
 }
 
 impl ReleaseRecord {
+    /// Returns a record that only gives `version` a place in the order.
+    pub(super) fn unchecked(version: &str) -> Self {
+        Self { version: version.to_owned(), hash: String::new() }
+    }
+
     /// Without a hash, any record of the same version will do.
     fn is_in(&self, releases: &[Self]) -> bool {
         let has_hash = |other: &Self| self.hash.is_empty() || other.hash == self.hash;
@@ -123,7 +128,7 @@ impl Release {
             store.is_some_and(|store| store.unchecked_view().get(RELEASES.as_str()).is_some())
         });
         if has_list {
-            let record = ReleaseRecord { version: guard.version.to_owned(), hash: String::new() };
+            let record = ReleaseRecord::unchecked(guard.version);
             let release = Self { record: record.clone(), tables: BTreeMap::new(), guard };
             release.write_until_done(Some(record)).await;
             release.guard.wait_until_stale().await;
@@ -187,8 +192,8 @@ async fn update_catalog(tx: &Transaction, tables: &BTreeMap<String, TableInfo>) 
     Ok(())
 }
 
-async fn add_release(tx: &Transaction, record: ReleaseRecord) -> Result<()> {
-    let mut releases = none_if_undecodable(tx.get(RELEASES).await)?.unwrap_or_default();
+pub(super) async fn add_release(tx: &Transaction, record: ReleaseRecord) -> Result<()> {
+    let mut releases = tx.get(RELEASES).await.map_err(with_remedy)?.unwrap_or_default();
     if !record.is_in(&releases) {
         while releases.len() >= RELEASES_MAX {
             releases.remove(least_needed(&releases));
@@ -206,8 +211,19 @@ fn least_needed(releases: &[ReleaseRecord]) -> usize {
     releases.iter().position(|record| !seen.insert(&record.version)).unwrap_or(0)
 }
 
-/// Any client may have overwritten one of these rows.
-pub(super) fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+/// Explains an error in reading [`RELEASES`]. An invalid list is not replaced by an empty one, with which
+/// a stale release would count as new.
+pub(super) fn with_remedy(error: Error) -> Error {
+    if error.code() != Code::UnexpectedValue {
+        return error;
+    }
+    let detail = "the key hearth/releases is not a list of releases, so no backfill runs. Put back a \
+        value from `hearth kv history hearth/releases`, or delete the key to forget them";
+    Error::new(Code::UnexpectedValue, detail).with_cause(error)
+}
+
+/// Any client may have overwritten a row of the catalog.
+fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
     result.or_else(|error: Error| match error.code() {
         Code::UnexpectedValue => Ok(None),
         _ => Err(error),

@@ -116,7 +116,6 @@ async fn the_catalog_follows_the_release_that_started_last() -> Result<()> {
     let users = cluster.store(0).get(CATALOG.key("users/")).await?.unwrap().value;
     assert_eq!(users, json!({"key": ["integer"], "columns": ["age"]}));
 
-    cluster.store(0).put(Key::<u8>::new("hearth/releases"), &0).await?;
     let imported = json!({"key": ["integer"], "key_columns": ["user_id"], "columns": ["x"]});
     cluster.store(0).put(CATALOG.key("users/"), &imported).await?;
     cluster.upgrade(second).await.unwrap();

@@ -143,6 +143,44 @@ async fn releases_count_without_a_row_check_or_a_table() {
 }
 
 #[tokio::test]
+async fn a_release_counts_once_it_has_changed_a_row() -> Result<()> {
+    async fn add_bonus(_tx: &Transaction, _id: u64, user: &mut User) -> Result<()> {
+        user.cents = Some(700);
+        Ok(())
+    }
+    let third = || {
+        let users = Table::<User, u64>::new("users/");
+        App::new("bank", "3").backfill("bonus", users, |user| user.cents.is_none(), add_bonus)
+    };
+    let mut cluster = start(1, first, &[]).await;
+    cluster.upgrade(later("2")).await.unwrap();
+    cluster.store(0).put(JSON.key(1), &json!({})).await?;
+    cluster.store(0).put(JSON.key(2), &json!({"cents": "unreadable"})).await?;
+    cluster.upgrade(third).await.unwrap_err();
+    cluster.upgrade(first).await.unwrap();
+    assert_stale(&cluster).await;
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_invalid_list_is_kept_and_holds_the_backfills() -> Result<()> {
+    let cluster = start(1, first, &[]).await;
+    let store = cluster.store(0);
+    store.put(Key::<u8>::new("hearth/releases"), &0).await?;
+    deposit(&cluster).await;
+    let is_reported = async || {
+        table_scans(&cluster, 0).await.to_string().contains("hearth kv history hearth/releases")
+    };
+    wait_until("the remedy is reported", is_reported).await;
+    assert_eq!(stored(&cluster, 1).await["cents"], 700);
+
+    store.delete(RELEASES).await?;
+    deposit(&cluster).await;
+    wait_until("the row is filled", async || stored(&cluster, 1).await["cents"] == 0).await;
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_full_list_drops_rebuilds_before_versions() -> Result<()> {
     let mut cluster = start(1, first, &[]).await;
     let mut releases = cluster.store(0).get(RELEASES).await?.unwrap().value;
