@@ -455,9 +455,11 @@ fn history_matches_model() {
                 state.history.evict(0);
                 let tombstones = state.history.deletions.clone();
                 let obsolete_revision = state.history.obsolete_revision();
-                for id in tombstones.keys().filter(|(_, revision)| *revision <= obsolete_revision) {
+                // Those that reads still need must stay.
+                for id in tombstones.keys() {
                     state.history.remove_deletion(id);
-                    evictions += u64::from(id.1 > state.compacted_revision());
+                    evictions +=
+                        u64::from(state.compacted_revision() < id.1 && id.1 <= obsolete_revision);
                 }
             }
             20..100 => {

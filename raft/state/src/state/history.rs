@@ -161,9 +161,11 @@ impl History {
         Ok(())
     }
 
-    /// Removes the tombstone of a key and revision, if there is one.
+    /// Removes the tombstone of a key and revision, if it is obsolete. The caller may have found it in a
+    /// history that a repair has since replaced with one that has evicted less.
     pub fn remove_deletion(&mut self, id: &(Key, u64)) {
-        if self.deletions.remove(id).is_some() {
+        let (_, revision) = id;
+        if *revision <= self.obsolete_revision() && self.deletions.remove(id).is_some() {
             self.tombstone_bytes -= memory::tombstone_bytes(&id.0);
         }
     }
