@@ -4,7 +4,7 @@
 //! *blocks*. A block's summary has its lowest and highest key, and a Bloom filter. For
 //! example, a get among 400,000 deletions checks 1,563 summaries and reads about five blocks.
 //!
-//! The summaries take about two bytes per deletion. They are not stored: they share the value cache,
+//! The summaries take about two bytes per deletion. They are not stored: they are cached,
 //! and are derived from the index again after a miss.
 
 use std::io;
@@ -22,8 +22,6 @@ use crate::value_log::{Deletion, ValueFile};
 const BLOCK_DELETIONS: usize = 256;
 /// Size of a block's filter. With four bits per key, it has 0.24 % false positives.
 const FILTER_BYTES: usize = 512;
-/// The address under which the summaries of a file are cached. No value has it.
-const CACHE_ADDRESS: u64 = u64::MAX;
 
 /// Selects deletions.
 #[derive(Debug, Clone)]
@@ -118,7 +116,7 @@ impl ValueFile {
         }
         summaries.reverse();
         let encoded = Bytes::from(codec::encode_v2("summaries", &summaries)?);
-        self.directory.cache.insert((self.number, CACHE_ADDRESS), encoded.clone());
+        self.directory.summaries.insert(self.number, encoded.clone());
         Ok(encoded)
     }
 
@@ -133,7 +131,7 @@ impl ValueFile {
         query: &mut DeletionQuery,
         visit: &mut impl FnMut(Deletion, &mut KeyRange),
     ) -> io::Result<()> {
-        let encoded = match self.directory.cache.get(&(self.number, CACHE_ADDRESS)) {
+        let encoded = match self.directory.summaries.get(&self.number) {
             Some(cached) => cached,
             None => self.cache_summaries(&self.read_with_retry(Self::read_index)?.deletions)?,
         };

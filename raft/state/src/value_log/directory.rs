@@ -1,6 +1,7 @@
 //! The directory that holds the value files, and the state that all of them share.
 
 use std::fs::File;
+use std::hash::Hash;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -27,6 +28,8 @@ const CACHE_SHARDS: usize = 4;
 const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
 /// Assumed size of a cached value. It only sizes the cache's record of evicted keys.
 const CACHE_ENTRY_TYPICAL_BYTES: u64 = 4096;
+/// The summaries of deletions may take the size of the cache divided by this, in addition to it.
+const SUMMARY_CACHE_DIVISOR: u64 = 4;
 
 /// The number of a file and the address of a value in it.
 pub(super) type CacheKey = (u64, u64);
@@ -37,6 +40,8 @@ pub struct ValueDirectory {
     next_number: AtomicU64,
     /// Verified values that were read from files.
     pub(super) cache: Cache<CacheKey, Bytes, ValueWeighter>,
+    /// The summaries of the deletions in each file. Values would displace them from a shared cache.
+    pub(super) summaries: Cache<u64, Bytes, ValueWeighter>,
     /// Recently read files, by number. Opening one may block.
     pub(super) open_files: Cache<u64, Arc<File>>,
     /// Held while a region of a file is read ahead.
@@ -65,10 +70,25 @@ pub struct ValueCounters {
 #[derive(Clone)]
 pub(super) struct ValueWeighter;
 
-impl Weighter<CacheKey, Bytes> for ValueWeighter {
-    fn weight(&self, _: &CacheKey, value: &Bytes) -> u64 {
+impl<K> Weighter<K, Bytes> for ValueWeighter {
+    fn weight(&self, _: &K, value: &Bytes) -> u64 {
         value.len() as u64 + CACHE_ENTRY_OVERHEAD_BYTES
     }
+}
+
+fn new_cache<K: Eq + Hash>(
+    bytes: u64,
+    shards: usize,
+) -> io::Result<Cache<K, Bytes, ValueWeighter>> {
+    let entries = usize::try_from(bytes / CACHE_ENTRY_TYPICAL_BYTES);
+    let options = OptionsBuilder::new()
+        .shards(shards)
+        .weight_capacity(bytes)
+        .estimated_items_capacity(entries.unwrap_or(usize::MAX).max(1))
+        .build()
+        .map_err(io::Error::other)?;
+    let hasher = DefaultHashBuilder::default();
+    Ok(Cache::with_options(options, ValueWeighter, hasher, DefaultLifecycle::default()))
 }
 
 /// Returns the number of value files that stay open between reads, in a process with this soft limit.
@@ -98,21 +118,14 @@ impl ValueDirectory {
             let number = entry?.file_name().to_str().and_then(parse_file_number);
             last_number = last_number.max(number.unwrap_or(0));
         }
-        let entries = usize::try_from(cache_bytes / CACHE_ENTRY_TYPICAL_BYTES);
-        let options = OptionsBuilder::new()
-            .shards(CACHE_SHARDS)
-            .weight_capacity(cache_bytes)
-            .estimated_items_capacity(entries.unwrap_or(usize::MAX).max(1))
-            .build()
-            .map_err(io::Error::other)?;
         let descriptor_limit = getrlimit(Resource::Nofile).current;
         let descriptor_limit =
             descriptor_limit.and_then(|it| it.try_into().ok()).unwrap_or(usize::MAX);
-        let (hasher, lifecycle) = (DefaultHashBuilder::default(), DefaultLifecycle::default());
         Ok(Arc::new(Self {
             path: path.to_owned(),
             next_number: AtomicU64::new(last_number + 1),
-            cache: Cache::with_options(options, ValueWeighter, hasher, lifecycle),
+            cache: new_cache(cache_bytes, CACHE_SHARDS)?,
+            summaries: new_cache(cache_bytes / SUMMARY_CACHE_DIVISOR, 1)?,
             open_files: Cache::new(open_value_files_max(descriptor_limit)),
             region_load: Mutex::default(),
             counters: ValueCounters::default(),

@@ -647,7 +647,7 @@ fn pages_of_an_evicted_revision_have_every_deleted_key() {
                 }
                 // The summaries are derived again.
                 if rng.random_ratio(1, 20) {
-                    disk.directory.cache.clear();
+                    disk.directory.summaries.clear();
                 }
             }
             if reverse {
