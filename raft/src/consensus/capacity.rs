@@ -19,7 +19,7 @@ use hearthdb_storage::disk::space::{DiskMonitor, DiskSpace};
 use crate::transport::rpc::message::CapacityV1;
 
 /// While a majority is short of space, the history may grow by the free space divided by this.
-const GROWTH_FREE_SPACE_DIVISOR: u64 = 8;
+const GROWTH_FREE_SPACE_DIVISOR: u64 = 2;
 /// Lower bound of that limit. This much history fits in the space of the ballast.
 const GROWTH_BYTES_MIN: u64 = 1 << 20;
 

@@ -162,16 +162,19 @@ async fn compaction_takes_only_the_history_that_the_disk_cannot_keep() {
         // This only replaces the default's minimum of 1 GiB.
         "--history-bytes-max=4MiB",
         "--storage-checkpoint-interval=1s",
-        "--storage-checkpoint-bytes=4MiB",
+        "--storage-checkpoint-bytes=1MiB",
         "--raft-log-keep-bytes=0",
     ];
     let cluster = start_on_volumes(1, 512, &flags).await;
     let client = cluster.client(0);
     client.send_ok("PUT /v1/compact/hold", "").await;
-    for _ in 0..60 {
-        put_megabytes(&client, 0..1, "a").await;
+    // Space is freed in whole files, and each checkpoint ends one.
+    for _ in 0..15 {
+        for _ in 0..4 {
+            put_megabytes(&client, 0..1, "a").await;
+        }
+        cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
     }
-    cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
     let volume = cluster.node(0).volume.as_ref().unwrap();
     // Returns the size of the history once the leader has had several chances to compact it again.
     let settle = async |free_bytes: u64, bytes_max: u64| {
@@ -195,6 +198,43 @@ async fn compaction_takes_only_the_history_that_the_disk_cannot_keep() {
     assert!(last > limit / 2, "{last} bytes remain under a limit of {limit}");
     put_until_acknowledged(&client, "new", "v", WAIT_TIMEOUT).await.unwrap();
     assert!(client.metric("hearth_history_held_compactions_total").await.unwrap() >= 2);
+}
+
+/// A quarter of each file is garbage, which is too little for an ordinary collection.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn scattered_garbage_is_collected_before_more_history_is_compacted() {
+    const FREE_MIN: u64 = 128 * MIB;
+    let flags = [
+        "--storage-disk-free-min=128MiB",
+        "--history-bytes-max=4MiB",
+        "--storage-checkpoint-interval=1s",
+        "--raft-log-keep-bytes=0",
+    ];
+    let cluster = start_on_volumes(1, 512, &flags).await;
+    let client = cluster.client(0);
+    client.send_ok("PUT /v1/compact/hold", "").await;
+    let value = "v".repeat(256 * 1024);
+    for number in 1..=400 {
+        let key = if number % 4 == 0 { "hot".to_owned() } else { format!("k{number}") };
+        put_until_acknowledged(&client, &key, &value, WAIT_TIMEOUT).await.unwrap();
+        if number % 40 == 0 {
+            cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
+        }
+    }
+    // The log frees space for a while after the last checkpoint.
+    let volume = cluster.node(0).volume.as_ref().unwrap();
+    wait_until("files are collected", async || {
+        if client.metric("hearth_history_compacted_revision").await.unwrap() <= 40 {
+            volume.fill_leaving(FREE_MIN + MIB).unwrap();
+        }
+        client.metric("hearth_value_collected_bytes_total").await.unwrap() > 0
+    })
+    .await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    // A compaction frees only the 25 MiB of replaced values, of which three quarters may stay.
+    let rest = client.metric("hearth_history_bytes").await.unwrap();
+    assert!(rest > 60 * MIB, "{rest} bytes remain");
 }
 
 /// When even the ballast is used up, log appends block. The node stops leading, and recovers

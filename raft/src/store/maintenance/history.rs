@@ -137,8 +137,17 @@ pub(crate) struct GarbageCollector {
     pub(crate) disk: Arc<DiskMonitor>,
     /// The memory above which the history is evicted.
     pub(crate) resident_bytes_max: u64,
-    /// The garbage that the last collection left, in bytes, and whether the disk was low then.
-    pub(crate) remaining_garbage: Mutex<(u64, bool)>,
+    pub(crate) last_collection: Mutex<CollectionResult>,
+}
+
+/// What a collection has left behind.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct CollectionResult {
+    /// The compaction whose garbage it has collected.
+    pub(super) compacted_revision: u64,
+    pub(super) garbage_bytes: u64,
+    /// Whether it has tolerated as little garbage as on a low disk.
+    pub(super) was_thorough: bool,
 }
 
 impl GarbageCollector {
@@ -177,7 +186,7 @@ impl GarbageCollector {
             }
             // After a crash, the node returns to the last checkpoint and needs all of its history.
             let durable_revision = self.checkpoints.last_position().compacted_revision;
-            let conditions = (durable_revision, self.disk.is_low());
+            let conditions = (durable_revision, self.needs_space());
             let requests = std::mem::take(&mut *requests.lock());
             if requests.is_empty()
                 && conditions == collected
@@ -234,13 +243,21 @@ impl GarbageCollector {
         (view, revision)
     }
 
+    /// Returns whether the disk is low, or has less to spare than the garbage takes. The history's limit
+    /// counts the garbage as free, so it must be collected before the history needs its space.
+    fn needs_space(&self) -> bool {
+        let disk = self.disk.space();
+        let garbage_bytes = self.last_collection.lock().garbage_bytes;
+        disk.free_bytes < disk.free_min.saturating_add(garbage_bytes)
+    }
+
     /// Rewrites value files until no more are worth it. Returns `false` if some had to be skipped.
     /// If `is_thorough`, as little garbage is tolerated as on a low disk.
     async fn collect(self: &Arc<Self>, is_thorough: bool) -> io::Result<bool> {
         loop {
             let (view, revision) = self.view();
             let low_free_bytes =
-                (is_thorough || self.disk.is_low()).then(|| self.disk.free_bytes());
+                (is_thorough || self.needs_space()).then(|| self.disk.free_bytes());
             let plan = blocking(move || {
                 let log = &view.history.log;
                 log.plan_collection(revision, low_free_bytes, || view.stored_values())
@@ -260,7 +277,11 @@ impl GarbageCollector {
                 has_progressed |= run_with_priority("collection", Priority::Normal, work).await?;
             }
             if !has_progressed {
-                *self.remaining_garbage.lock() = (plan.garbage_bytes, low_free_bytes.is_some());
+                *self.last_collection.lock() = CollectionResult {
+                    compacted_revision: revision,
+                    garbage_bytes: plan.garbage_bytes,
+                    was_thorough: low_free_bytes.is_some(),
+                };
                 return Ok(is_done);
             }
         }

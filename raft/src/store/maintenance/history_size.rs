@@ -101,7 +101,7 @@ pub(in crate::store) struct HistorySpaceV1 {
     pub(in crate::store) free_min: u64,
     /// The part of the value files that is not a current value: the history, and garbage.
     pub(in crate::store) non_current_bytes: u64,
-    /// The part of the garbage that the next collection will not free.
+    /// The part of the garbage that even a thorough collection does not free.
     pub(in crate::store) uncollectable_bytes: u64,
 }
 
@@ -141,16 +141,18 @@ impl GarbageCollector {
     pub(in crate::store) fn measure_space(&self) -> io::Result<HistorySpaceV1> {
         let (history, current_bytes) =
             self.state.with_state(|state| (state.history.clone(), state.stored_bytes));
+        let collection = *self.last_collection.lock();
         // Measure the files first. One that is deleted meanwhile then counts twice, which keeps history.
         let file_bytes = self.checkpoints.value_file_bytes()?;
         let free_bytes = free_disk_bytes(self.checkpoints.value_directory().root())?;
         let free_min = self.disk.space().free_min;
-        let is_low = free_bytes < free_min;
-        // A disk that has just become low is about to be collected more thoroughly.
-        let (garbage_bytes, was_low) = *self.remaining_garbage.lock();
-        let mut uncollectable_bytes = if is_low && !was_low { 0 } else { garbage_bytes };
-        // A low disk cannot wait until the rest of a file is compacted too.
-        if is_low && let Some(segment) = history.log.segment_at(history.start()) {
+        let mut uncollectable_bytes =
+            if collection.was_thorough { collection.garbage_bytes } else { 0 };
+        // A disk that is still low after the collection cannot wait until the rest of a file is compacted.
+        if free_bytes < free_min
+            && collection.compacted_revision == history.compacted_revision
+            && let Some(segment) = history.log.segment_at(history.start())
+        {
             let is_retained = segment.last_revision() > history.compacted_revision;
             uncollectable_bytes += if is_retained { history.start() - segment.start() } else { 0 };
         }
@@ -349,7 +351,7 @@ mod tests {
             ("at the limit", 124, 0, 0, 8, 8, 0),
             ("above it", 122, 0, 0, 10, 10, 3),
             ("that compaction awaits collection", 122, 3, 0, 7, 7, 0),
-            ("the garbage is not worth collecting", 122, 32, 32, 10, 10, 3),
+            ("the garbage cannot be collected", 122, 32, 32, 10, 10, 3),
             ("the values are still current", 122, 0, 0, 50, 2, 0),
             ("a delete has replaced old values", 122, 0, 0, 2, 50, 0),
             ("and then the disk is low", 82, 0, 0, 2, 50, 43),

@@ -104,7 +104,7 @@ impl RaftStore {
             disk: Arc::clone(&self.disk),
             // The other half is for the deletions until the next eviction.
             resident_bytes_max: history_allowance_bytes(self.options.memory_bytes_max) / 2,
-            remaining_garbage: Mutex::default(),
+            last_collection: Mutex::default(),
         });
         self.spawn_peer_queries(context, Arc::clone(&collector), replica_calls);
         self.spawn_cluster_checks(context);
