@@ -185,12 +185,18 @@ async fn change_that_no_member_has_is_reported_until_it_is_compacted() {
 async fn members_with_different_damage_lose_no_change() {
     let history = EvictedHistory::start().await;
     let cluster = &history.cluster;
+    // Each finds its damage alone. A node that had not found its own yet could still repair the others.
+    (0..3).for_each(|node| cluster.pause(node).unwrap());
     for (node, key) in ["users/gone", "users/last", "users/third"].into_iter().enumerate() {
         damage(cluster.node(node), key);
-    }
-    for client in cluster.clients() {
+        cluster.resume(node).unwrap();
+        let client = cluster.client(node);
+        client.wait_metric("hearth_storage_repairs_total", |count| count > 0).await;
         client.wait_metric(DAMAGE_METRIC, |revision| revision > 0).await;
+        cluster.pause(node).unwrap();
     }
+    (0..3).for_each(|node| cluster.resume(node).unwrap());
+    cluster.client(0).patient().send_ok("PUT /v1/compact/hold", "").await;
     for (node, client) in cluster.clients().iter().enumerate() {
         history.count_failed_reads(node).await;
         let (path, expected) = &history.reads[0];

@@ -59,8 +59,14 @@ const PROMPTING_COMMANDS: [&str; 10] = [
 /// Keys that match the guide's `KEY` and `PREFIX` placeholders.
 const KEYS: [&str; 2] = ["KEY", "PREFIX/1"];
 /// Commands that are covered by other guides, or need an application and have their own tests.
-const COVERED_ELSEWHERE: [&str; 4] =
-    ["hearth security", "hearth index", "hearth queue", "hearth kv delete --prefix hearth/queues/"];
+const COVERED_ELSEWHERE: [&str; 6] = [
+    "hearth kv compact",
+    "hearth kv hold",
+    "hearth security",
+    "hearth index",
+    "hearth queue",
+    "hearth kv delete --prefix hearth/queues/",
+];
 /// Timeout for each command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of machines in the initial cluster.

@@ -139,6 +139,8 @@ async fn every_kind_of_read_is_served_from_the_last_copy() {
         .await;
     }
     hearth(&cluster, "cluster verify").expect_code(0);
+    let is_healthy = async || hearth(&cluster, "status").code == Some(0);
+    wait_until("the first node has replaced its history", is_healthy).await;
     assert_contains(&hearth(&cluster, "status").expect_code(0), ["n2 has repaired"]);
 }
 
