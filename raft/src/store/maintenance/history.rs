@@ -140,7 +140,7 @@ pub(crate) struct GarbageCollector {
     pub(crate) last_collection: Mutex<CollectionResult>,
 }
 
-/// What a collection has left behind.
+/// The result of the last garbage collection.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CollectionResult {
     /// The compaction whose garbage it has collected.
