@@ -102,9 +102,6 @@ pub use hearthdb_state::state::contents::{State, View};
 pub use hearthdb_state::state::event::{Change, Event, EventId};
 pub use hearthdb_state::state::history::Removal;
 pub use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
-pub use hearthdb_state::state::jobs::{
-    JOB_RECORD_PREFIX, QUEUE_PREFIX, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX,
-};
 pub use hearthdb_state::state::key_index::{KeyIndex, KeyIter};
 pub use hearthdb_state::state::locks::{
     LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
@@ -153,5 +150,4 @@ pub use store::status::{
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use transport::handshake::message::HandshakeRejection;
-pub use transport::socket::endpoint::PortState;
 pub use transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};

@@ -1,7 +1,8 @@
 //! Cluster status as seen by one node: `GET /v1/cluster`.
 
 pub use hearthdb_api::cluster::{
-    BackupState, BackupStatus, ClusterStatus, Member, MemberState, QueueStatus, SingletonStatus,
+    BackupState, BackupStatus, ClusterStatus, Member, MemberState, QueueStatus, ScheduleStatus,
+    SingletonStatus,
 };
 pub use hearthdb_api::membership::MemberRole as Role;
 pub use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::cluster::{
-    BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role, RowFailure, TableScan,
-    TableScanState,
+    BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role, RowFailure,
+    ScheduleStatus, TableScan, TableScanState,
 };
 
 use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
-use crate::support::text::{escape_control_chars, format_size, shell_quote};
+use crate::support::text::{escape_control_chars, format_size, format_time_ms, shell_quote};
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
@@ -303,7 +303,25 @@ fn print_jobs(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Fa
         output.line("")?;
         super::queue::list::print_table(&cluster.queues, output)?;
     }
+    if !cluster.schedules.is_empty() {
+        output.line("")?;
+        let header = ["SCHEDULE", "DEFINITION", "LAST SLOT", "NEXT SLOT"];
+        output.table(header, cluster.schedules.iter().map(schedule_row).collect())?;
+    }
     Ok(())
+}
+
+fn schedule_row(schedule: &ScheduleStatus) -> [String; 4] {
+    /// A smaller difference may be a failover, or the skew of the responding node's clock.
+    const TOLERANCE_MS: u64 = 60_000;
+    let slot = |slot_ms: Option<u64>| slot_ms.and_then(format_time_ms).unwrap_or_else(placeholder);
+    let mut next = slot(schedule.next_slot_ms);
+    if schedule.overdue_ms >= TOLERANCE_MS {
+        next += " (OVERDUE)";
+    } else if schedule.ahead_ms >= TOLERANCE_MS {
+        next += " (DELAYED BY A WRONG CLOCK)";
+    }
+    [schedule.name.clone(), schedule.definition.clone(), slot(schedule.last_slot_ms), next]
 }
 
 /// Formats a line such as `application notes: 1.0.0 on n1, n2; 1.1.0 on n3`. Returns `None` for

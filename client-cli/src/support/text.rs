@@ -68,6 +68,15 @@ pub(crate) fn quote_path(path: &Path) -> String {
     shell_quote(&path.to_string_lossy())
 }
 
+/// Formats milliseconds since the Unix epoch in RFC 3339, unless that cannot express them.
+pub fn format_time_ms(time_ms: u64) -> Option<String> {
+    /// The start of the year 10000.
+    const TIME_MS_END: u64 = 253_402_300_800_000;
+    let time =
+        (time_ms < TIME_MS_END).then(|| std::time::UNIX_EPOCH + Duration::from_millis(time_ms))?;
+    Some(humantime::format_rfc3339_seconds(time).to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

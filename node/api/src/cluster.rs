@@ -75,6 +75,9 @@ pub struct ClusterStatus {
     /// the first 64 that have jobs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queues: Vec<QueueStatus>,
+    /// The application's schedules, as of up to a second ago. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub schedules: Vec<ScheduleStatus>,
 }
 
 /// The backups of the cluster, both scheduled and downloaded.
@@ -143,6 +146,12 @@ pub struct QueueStatus {
     pub scheduled: u64,
     /// Number of jobs that a worker has claimed.
     pub running: u64,
+    /// Number of jobs whose node died while they ran, and that have not started again.
+    #[serde(default)]
+    pub interrupted: u64,
+    /// The object of their wait, such as `a worker`. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interrupted_reason: Option<String>,
     /// Number of jobs that wait for another attempt.
     #[serde(default)]
     pub retrying: u64,
@@ -150,6 +159,24 @@ pub struct QueueStatus {
     pub failed: u64,
     /// Milliseconds since the oldest job that is not running became due, or 0.
     pub overdue_ms: u64,
+}
+
+/// A schedule. Its slots are in milliseconds since the Unix epoch.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct ScheduleStatus {
+    /// The name of the schedule.
+    pub name: String,
+    /// The cron expression and its time zone, or the interval, as in `every 15m`.
+    pub definition: String,
+    /// The latest slot that has had a job. Null before the first.
+    pub last_slot_ms: Option<u64>,
+    /// The next slot to get a job. Null if there is none.
+    pub next_slot_ms: Option<u64>,
+    /// Milliseconds since the next slot became due by the responding node's clock, or 0.
+    pub overdue_ms: u64,
+    /// Milliseconds for which the schedule skips its slots because a leader's clock was ahead, or 0.
+    pub ahead_ms: u64,
 }
 
 /// A reading of the cluster clock, which measures TTLs and the delays of jobs.

@@ -2,26 +2,24 @@
 
 use std::any::Any;
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::{fmt, io};
 
 use axum::extract::Request;
 use axum::response::IntoResponse;
 use axum::{BoxError, Router};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_http::endpoint::Endpoint;
-use hearthdb_store::{Error, Store};
+use hearthdb_store::Store;
 use tower::Service;
 
 use crate::config::program::{ApplicationSettings, Program};
 use crate::context::Context;
 use crate::dev::DevCluster;
-use crate::schedule::ScheduleDeclaration;
+use crate::jobs::schedule::ScheduleDeclaration;
+use crate::jobs::singleton::Singleton;
+use crate::jobs::worker::WorkerDeclaration;
 use crate::schema::Schema;
 use crate::settings::Settings;
-use crate::singleton::{JobStart, Singleton};
-use crate::worker::WorkerDeclaration;
 
 type Task<T> = BoxFuture<'static, Result<T, BoxError>>;
 type Setup = Box<dyn FnOnce(App, ApplicationSettings, Context) -> Task<App> + Send>;
@@ -142,54 +140,6 @@ impl App {
     /// ```
     pub fn single_address(mut self) -> Self {
         self.program.is_single_address = true;
-        self
-    }
-
-    /// Adds a job that runs on one node at a time, typically as an endless loop.
-    ///
-    /// **Only one instance can commit.** The job holds the lock `APPLICATION/NAME`, and every write
-    /// through its [`Store`] requires that lock. A node that is paused or cut off loses the lock
-    /// after five seconds with a leader, and another starts the job. If only the process is paused, that
-    /// takes two minutes, because it may be crashing. The old instance is dropped as
-    /// soon as it can be, and until then its writes fail with
-    /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
-    /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in
-    /// the store.
-    ///
-    /// No client can take or release the lock. The job also starts on a full store, where it can delete
-    /// data. `hearth status` shows the node that runs it.
-    ///
-    /// After an error or a panic, the job starts again on some node, with a delay of up to 30
-    /// seconds. After it returns `Ok`, it starts again only when another node takes over.
-    ///
-    /// If the node's process ends, even by `kill -9`, or the job blocks its runtime, the job may be the
-    /// cause. So that it cannot take the quorum, it starts again only when that node is healthy, or has
-    /// been down for ten minutes. If that keeps happening, the job is set aside. See
-    /// `docs/concepts/failure-modes.md`.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use hearth::{App, Key};
-    ///
-    /// let app = App::new("clock", "1.0.0").singleton("tick", async |store| {
-    ///     loop {
-    ///         store.add(Key::new("ticks"), 1).await?;
-    ///         tokio::time::sleep(Duration::from_secs(60)).await;
-    ///     }
-    /// });
-    /// ```
-    pub fn singleton<F>(
-        mut self,
-        name: &'static str,
-        job: impl Fn(Store) -> F + Send + Sync + 'static,
-    ) -> Self
-    where
-        F: Future<Output = Result<(), Error>> + Send + 'static,
-    {
-        let start = move |start: JobStart| job(start.store).boxed();
-        let lock = format!("{}/{name}", self.program.name);
-        self.singletons.push(Singleton { lock, start: Arc::new(start) });
         self
     }
 

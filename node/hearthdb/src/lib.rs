@@ -66,7 +66,7 @@ mod context;
 mod dev;
 mod embedded;
 mod error;
-mod leader_clock;
+mod jobs;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
@@ -74,17 +74,13 @@ mod process;
 mod quorum_guard;
 mod reaper;
 mod recovery;
-mod schedule;
 mod schema;
 pub mod settings;
-mod singleton;
 pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
-mod watchdog;
 #[cfg(feature = "tower-sessions")]
 mod web_sessions;
-mod worker;
 
 pub use app::App;
 pub use axum::BoxError;
@@ -101,10 +97,10 @@ pub use hearthdb_store::{
     Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
     NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table, ToName, Transaction,
 };
-pub use schedule::slots::Schedule;
+pub use jobs::schedule::slots::Schedule;
+pub use jobs::worker::job::Job;
 #[cfg(feature = "tower-sessions")]
 pub use web_sessions::WebSessionStore;
-pub use worker::job::Job;
 pub use {axum, clap, prometheus};
 
 /// The requests that a [`Store`] returns, with their options.

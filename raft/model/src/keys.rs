@@ -6,3 +6,14 @@
 pub const INTERNAL_KEY_PREFIX: &str = "\0hearth/";
 /// Prefix of the internal keys that hold the ID and the phase of each index, by name.
 pub const INDEX_PREFIX: &str = "\0hearth/indexes/";
+
+/// Prefix of the rows and the locks of queues. The last segment of a row's key is its job's ID.
+pub const QUEUE_PREFIX: &str = "hearth/queues/";
+/// While this key exists, all queues are paused.
+pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
+/// Prefix of the locks of the workers of queues.
+pub const WORKER_PREFIX: &str = "hearth/workers/";
+/// Prefix of the cursors of schedules.
+pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
+/// Prefix of the record that the holder of a job's lock leaves to the next. The name of the lock follows.
+pub const JOB_RECORD_PREFIX: &str = "hearth/jobs/";

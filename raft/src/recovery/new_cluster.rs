@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hearthdb_model::keys::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::command::once_key::is_once_key;
 use hearthdb_state::command::reply::Reply;
@@ -14,7 +15,6 @@ use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
 use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State, WALL_CLOCK_KEY};
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
-use hearthdb_state::state::jobs::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
 use hearthdb_state::state::locks::lock_name_of_key;
 use hearthdb_state::sys::free_disk_bytes;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};

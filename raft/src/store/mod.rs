@@ -33,7 +33,6 @@ pub(crate) mod startup;
 pub(crate) mod status;
 pub(crate) mod verification;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -68,7 +67,6 @@ use crate::store::sessions::manager::SessionManager;
 use crate::store::status::StatusReporter;
 use crate::store::verification::Verifier;
 use crate::transport::rpc::admin::AdminDispatcher;
-use crate::transport::socket::endpoint::PortState;
 
 /// The replicated store of one node.
 pub struct RaftStore {
@@ -142,31 +140,9 @@ impl RaftStore {
         &self.identity
     }
 
-    /// Returns the random number that identifies this start of the node.
-    pub fn incarnation(&self) -> u64 {
-        self.router.peers.registry.local_process.incarnation
-    }
-
     /// Returns whether the previous process on this data directory ended without closing its store.
     pub fn started_after_crash(&self) -> bool {
         self.started_after_crash
-    }
-
-    /// Returns the [incarnation](Self::incarnation) of each member's last handshake, by ID. It is `None` if
-    /// the member has since closed or refused a connection. The kernel does that for a process that has
-    /// ended, whereas a partition or a power loss is silent. A member is absent if it has had no handshake
-    /// with this process.
-    pub fn peer_incarnations(&self) -> BTreeMap<u64, Option<u64>> {
-        self.router.peers.registry.incarnations()
-    }
-
-    /// Probes the peer port of the member `name`, for up to two seconds. The port of a node that is no
-    /// member counts as unreachable.
-    pub async fn probe_member(&self, name: &str) -> PortState {
-        match self.local_members().into_iter().find(|(_, member, _)| member.name == name) {
-            Some((_, member, _)) => self.router.peers.registry.endpoint(&member.peer).probe().await,
-            None => PortState::Unreachable,
-        }
     }
 
     /// Returns whether the name of another application is recorded, as during a rename.

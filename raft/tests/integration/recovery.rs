@@ -307,7 +307,7 @@ async fn restore_counts_the_jobs_and_can_pause_them() {
         assert_eq!((counts.jobs, counts.due_jobs, counts.are_queues_paused), (4, 3, is_paused));
         let store = open(&restored).await.unwrap();
         let view = store.linearizable_view().await.unwrap();
-        assert_eq!(view.get(hearthdb_raft::QUEUES_PAUSED_KEY).is_some(), is_paused);
+        assert_eq!(view.get(hearthdb_model::keys::QUEUES_PAUSED_KEY).is_some(), is_paused);
         drop(view);
         close(store).await;
     }

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::http::{Client, metric_sum};
+use crate::http::Client;
 use crate::{Cluster, seed, wait};
 
 /// The read that gives each series its positions, and the extra time of its closures, in ms.
@@ -125,29 +125,11 @@ impl Customers {
         let receipts = timeout(FINISH_TIMEOUT, self.tasks.join_all()).await;
         let receipts = receipts.context("an order keeps failing")?.concat();
         for application in applications(cluster) {
-            let audit = async || {
-                let result = audit(&application, &receipts).await;
-                if result.is_err() {
-                    restart_queue_if_set_aside(cluster).await?;
-                }
-                result
-            };
+            let audit = async || audit(&application, &receipts).await;
             wait::until(FINISH_TIMEOUT, "the orders are shipped", audit).await??;
         }
         Ok(receipts.len())
     }
-}
-
-/// A kill counts as a crash of the node's jobs, so repeated kills may set the queue aside. This follows
-/// the runbook.
-async fn restart_queue_if_set_aside(cluster: &Cluster) -> Result<()> {
-    for node in cluster.active_indexes() {
-        let client = cluster.client(node);
-        if metric_sum(&client.metrics().await?, "hearth_job_set_aside") == Some(1_u64) {
-            client.request("DELETE /v1/kv/hearth/jobs/hearth/queues/ship", &[], "").await?;
-        }
-    }
-    Ok(())
 }
 
 fn applications(cluster: &Cluster) -> Vec<Client> {

@@ -6,7 +6,7 @@ use hearth_client::error::Code;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
-use hearthdb_store::queue::layout;
+use hearthdb_model::keys::QUEUE_PREFIX;
 use serde::Serialize;
 
 use super::format::format_key_count;
@@ -110,7 +110,7 @@ impl Delete {
             &DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision },
             &format!("deleted {}, revision {}", format_key_count(result.deleted), result.revision),
         )?;
-        if is_undoable && result.deleted > 0 && !prefix.starts_with(layout::PREFIX) {
+        if is_undoable && result.deleted > 0 && !prefix.starts_with(QUEUE_PREFIX) {
             output.flush()?;
             output.note(&format!(
                 "to undo this delete: hearth kv revert {} --to {} --until {}",

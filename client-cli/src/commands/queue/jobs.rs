@@ -1,7 +1,6 @@
 //! `hearth queue jobs` and `hearth queue failed`
 
 use std::num::NonZeroUsize;
-use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hearth_client::client::Client;
@@ -11,9 +10,7 @@ use serde_json::value::RawValue;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
-
-/// The start of the year 10000, which RFC 3339 cannot express.
-const TIME_MS_END: u64 = 253_402_300_800_000;
+use crate::support::text::format_time_ms;
 
 /// Lists the jobs of a queue.
 #[derive(Debug, clap::Args)]
@@ -79,7 +76,7 @@ impl JobOutput {
         let job = Self {
             id: id.to_string(),
             state: state.name(),
-            due_at_ms: state.has_due_time().then_some(due_ms),
+            due_at_ms: (state.is_pending() && state != JobState::Interrupted).then_some(due_ms),
             ..Self::default()
         };
         let JobRow { attempts, failed_at_ms, key, former_key, error, payload, .. } = match row {
@@ -94,15 +91,11 @@ impl JobOutput {
     }
 
     fn into_row(self) -> [String; 6] {
-        let time_ms = self.due_at_ms.or(self.failed_at_ms).filter(|time_ms| *time_ms < TIME_MS_END);
-        let time = time_ms.map(|time_ms| {
-            let time = SystemTime::UNIX_EPOCH + Duration::from_millis(time_ms);
-            humantime::format_rfc3339_seconds(time).to_string()
-        });
+        let time = self.due_at_ms.or(self.failed_at_ms).and_then(format_time_ms);
         // The first row sets the widths of the columns.
         [
             self.id,
-            format!("{:9}", self.state),
+            format!("{:11}", self.state),
             format!("{:20}", time.unwrap_or_default()),
             self.attempts.to_string(),
             self.key.unwrap_or_default(),

@@ -7,16 +7,16 @@ use hearth_client::cluster::QueueStatus;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::format_ttl;
+use crate::support::text::{escape_control_chars, format_ttl};
 
 /// Lists the queues that have a worker or jobs.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "WAITING jobs are due or delayed, SCHEDULED ones were enqueued for a time, and \
         RETRYING ones have failed an attempt. OVERDUE is the time since the oldest of these became \
-        due.\n\
+        due. INTERRUPTED jobs were running on a node that died.\n\
         With -o json, one line per queue: {\"name\",\"node\",\"paused\",\"waiting\",\"scheduled\",\
-        \"running\",\"retrying\",\"failed\",\"overdue_ms\"}."
+        \"running\",\"interrupted\",\"interrupted_reason\",\"retrying\",\"failed\",\"overdue_ms\"}."
 )]
 pub struct List {}
 
@@ -32,12 +32,30 @@ impl List {
 }
 
 pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Result<(), Failure> {
-    let header =
-        ["QUEUE", "NODE", "WAITING", "SCHEDULED", "RUNNING", "RETRYING", "FAILED", "OVERDUE"];
-    output.table(header, queues.iter().map(row).collect())
+    let header = [
+        "QUEUE",
+        "NODE",
+        "WAITING",
+        "SCHEDULED",
+        "RUNNING",
+        "INTERRUPTED",
+        "RETRYING",
+        "FAILED",
+        "OVERDUE",
+    ];
+    output.table(header, queues.iter().map(row).collect())?;
+    for QueueStatus { name, interrupted_reason, .. } in queues {
+        if let Some(reason) = interrupted_reason {
+            output.line(&escape_control_chars(&format!(
+                "the interrupted jobs of {name} wait for {reason}. They may have ended a node. To run \
+                 them anyway: hearth queue retry {name} --all --state interrupted"
+            )))?;
+        }
+    }
+    Ok(())
 }
 
-fn row(queue: &QueueStatus) -> [String; 8] {
+fn row(queue: &QueueStatus) -> [String; 9] {
     let node = queue.node.as_deref().unwrap_or("NO WORKER");
     [
         queue.name.clone(),
@@ -45,6 +63,7 @@ fn row(queue: &QueueStatus) -> [String; 8] {
         queue.waiting.to_string(),
         queue.scheduled.to_string(),
         queue.running.to_string(),
+        queue.interrupted.to_string(),
         queue.retrying.to_string(),
         queue.failed.to_string(),
         format_ttl((queue.overdue_ms > 0).then(|| Duration::from_millis(queue.overdue_ms))),

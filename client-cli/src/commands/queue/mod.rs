@@ -29,7 +29,7 @@ pub enum Queue {
     },
     /// List the jobs that have no attempts left, with their errors
     Failed(jobs::Listing),
-    /// Run jobs now. Failed ones get all of their attempts back
+    /// Run jobs now. Failed ones get all of their attempts back, and interrupted ones stop waiting
     #[command(override_usage = "hearth queue retry [OPTIONS] <QUEUE> <ID | --all>")]
     Retry(resolve::Selection),
     /// Delete jobs

@@ -1,7 +1,8 @@
 //! `hearth queue pause` and `hearth queue resume`
 
 use hearth_client::client::Client;
-use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QUEUES_PAUSED_KEY, QueueKeys};
+use hearthdb_model::keys::QUEUES_PAUSED_KEY;
+use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QueueKeys};
 use hearthdb_store::{Key, Table};
 use serde::de::IgnoredAny;
 use serde_json::json;

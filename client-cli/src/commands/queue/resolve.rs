@@ -3,7 +3,7 @@
 use futures_util::{StreamExt, TryStreamExt, future, stream};
 use hearth_client::client::Client;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
-use hearthdb_store::{Id, Store, Table};
+use hearthdb_store::{Id, List, Store, Table};
 use serde_json::json;
 
 use crate::support::confirm::confirm;
@@ -32,9 +32,10 @@ pub struct Selection {
     /// Select all jobs in the state
     #[arg(long)]
     pub all: bool,
-    /// State of the jobs. A running one can only be deleted, which does not stop its handler
-    #[arg(long, default_value = "failed", value_parser = super::state_parser())]
-    pub state: JobState,
+    /// State of the jobs. By default, `delete` selects failed jobs, and `retry` also interrupted ones. A
+    /// running job can only be deleted, which does not stop its handler
+    #[arg(long, value_parser = super::state_parser())]
+    pub state: Option<JobState>,
     /// Skip the confirmation of --all
     #[arg(long)]
     pub yes: bool,
@@ -65,9 +66,14 @@ impl Selection {
     ) -> Result<(), Failure> {
         let store = client.store();
         let queue = &self.queue;
-        let state = self.state.name();
+        let states = match (self.state, action) {
+            (Some(state), _) => vec![state],
+            (None, Action::Retry) => vec![JobState::Failed, JobState::Interrupted],
+            (None, Action::Delete) => vec![JobState::Failed],
+        };
+        let state = Vec::from_iter(states.iter().map(|state| state.name())).join(" or ");
         let (verb, participle) = match action {
-            Action::Retry if self.state == JobState::Running => {
+            Action::Retry if self.state == Some(JobState::Running) => {
                 let reason = "a running job cannot be retried. Wait for its attempt to end";
                 return Err(Failure::Failed(reason.to_owned()));
             }
@@ -76,8 +82,12 @@ impl Selection {
         };
         let mut done = 0;
         if let Some(id) = self.id {
-            if let Some(job) = self.find(&store, id).await? {
-                done = action.apply(&store, queue, job).await?.into();
+            for state in states {
+                if done == 0
+                    && let Some(job) = self.find(&store, state, id).await?
+                {
+                    done = action.apply(&store, queue, job).await?.into();
+                }
             }
             if done == 0 {
                 return Err(Failure::Failed(format!(
@@ -86,31 +96,45 @@ impl Selection {
                 )));
             }
         } else {
-            let count = store.list(self.table()).count().await?;
+            let mut counts = Vec::new();
+            for state in states {
+                counts.push((state, self.list(&store, state).count().await?));
+            }
+            counts.retain(|(_, count)| *count > 0);
+            let count: u64 = counts.iter().map(|(_, count)| count).sum();
             if count == 0 {
                 super::ensure_exists(&client.cluster().await?, queue)?;
                 output.note(&format!("queue {queue} has no {state} jobs. --state selects others"));
             } else {
                 if !self.yes {
-                    let jobs = format_count(count, &format!("{state} job"));
-                    confirm(&format!("{verb} {jobs} of {queue}?"))?;
+                    let jobs = counts.iter().map(|(state, count)| {
+                        format_count(*count, &format!("{} job", state.name()))
+                    });
+                    confirm(&format!("{verb} {} of {queue}?", Vec::from_iter(jobs).join(" and ")))?;
                 }
-                let result = self.apply_to_all(action, &store, &mut done).await;
-                result.inspect_err(|_| {
-                    output.note(&format!("{participle} at least {done} of {count}"))
-                })?;
+                for (state, _) in counts {
+                    let result = self.apply_to_all(action, &store, state, &mut done).await;
+                    result.inspect_err(|_| {
+                        output.note(&format!("{participle} at least {done} of {count}"))
+                    })?;
+                }
             }
         }
         let line = format!("{participle} {}", format_count(done, "job"));
         output.json_or_line(&json!({ participle: done }), &line)
     }
 
-    /// Returns where the job is, if it is in the selected state.
-    async fn find(&self, store: &Store, id: Id) -> Result<Option<JobLocation>, Failure> {
-        if !self.state.has_due_time() {
-            return Ok(Some(JobLocation { state: self.state, due_ms: 0, id }));
+    /// Returns where the job is, if it is in `state`.
+    async fn find(
+        &self,
+        store: &Store,
+        state: JobState,
+        id: Id,
+    ) -> Result<Option<JobLocation>, Failure> {
+        if !state.is_pending() {
+            return Ok(Some(JobLocation { state, due_ms: 0, id }));
         }
-        let jobs = store.jobs(&self.queue, self.state).map_ok(|(job, _)| job);
+        let jobs = store.jobs(&self.queue, state).map_ok(|(job, _)| job);
         Ok(jobs.try_filter(|job| future::ready(job.id == id)).try_next().await?)
     }
 
@@ -120,23 +144,23 @@ impl Selection {
         &self,
         action: Action,
         store: &Store,
+        state: JobState,
         done: &mut u64,
     ) -> Result<(), Failure> {
-        let table = self.table();
+        let keys = QueueKeys(&self.queue);
         // Not one snapshot, because a store that is short of space soon compacts it.
-        let mut names = store.list(&table).limit(PAGE_IDS).names().await?;
+        let mut names = self.list(store, state).limit(PAGE_IDS).names().await?;
         let mut last = None;
         if names.len() == PAGE_IDS {
-            last = store.list(&table).reverse().limit(1).names().await?.pop();
+            last = self.list(store, state).reverse().limit(1).names().await?.pop();
         }
         loop {
             let next = names.get(PAGE_IDS - 1).cloned();
             let changes = stream::iter(names).map(|name| async move {
-                let job = JobLocation::parse(&format!("{}/{name}", self.state.name()));
-                let job = job.ok_or_else(|| {
+                let job = JobLocation::parse(&name).ok_or_else(|| {
                     Failure::Failed(format!(
                         "{}{name} is not the key of a job. Delete it",
-                        self.table()
+                        keys.prefix()
                     ))
                 })?;
                 action.apply(store, &self.queue, job).await
@@ -146,12 +170,16 @@ impl Selection {
                 *done += u64::from(existed?);
             }
             let Some(after) = next else { return Ok(()) };
-            names = store.list(&table).after(after).limit(PAGE_IDS).names().await?;
+            names = self.list(store, state).after(after).limit(PAGE_IDS).names().await?;
             names.retain(|name| Some(name) <= last.as_ref());
         }
     }
 
-    fn table(&self) -> Table<()> {
-        Table::<()>::new("").within(QueueKeys(&self.queue).state_prefix(self.state).as_str())
+    /// Lists the jobs in `state`, by their locations.
+    fn list(&self, store: &Store, state: JobState) -> List<(), String, Store> {
+        let prefix = QueueKeys(&self.queue).prefix();
+        let keys = QueueKeys(&self.queue).state_range(state);
+        let names = &keys.start[prefix.len()..]..&keys.end[prefix.len()..];
+        store.list(Table::<()>::new("").within(prefix.as_str())).range(names)
     }
 }

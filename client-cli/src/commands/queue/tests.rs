@@ -23,9 +23,15 @@ fn status() -> Reply {
             {"backfill": "handles", "table": "users/", "node": "n1", "state": "scanning",
                 "rows_done": 1000, "rows_remaining": 3000, "rows_changed": 998, "rows_unchanged": 2, "rows_failed": 0},
         ],
+        "schedules": [
+            {"name": "bill", "definition": "0 6 1 * * UTC", "last_slot_ms": 1_798_783_200_000_u64,
+                "next_slot_ms": 1_801_461_600_000_u64, "overdue_ms": 0, "ahead_ms": 90_000},
+            {"name": "stock", "definition": "every 15m", "next_slot_ms": 900_000, "overdue_ms": 90_000, "ahead_ms": 0},
+        ],
         "queues": [
             {"name": "mail", "node": "n1", "paused": true, "waiting": 7, "scheduled": 5, "running": 4,
-                "retrying": 3, "failed": 2, "overdue_ms": 0},
+                "interrupted": 6, "interrupted_reason": "the queue to be resumed", "retrying": 3, "failed": 2,
+                "overdue_ms": 0},
             {"name": "old", "node": null, "waiting": 1, "running": 0, "failed": 0, "overdue_ms": 9000},
         ],
     }))
@@ -58,6 +64,7 @@ async fn output_matches_transcript() {
     let missing = || rejection(404, "key_not_found").with_header("hearth-revision: 9");
     let keyed = r#"{"attempts":3,"error":"no route","key":"user 7","payload":7}"#;
     let retrying = || page_of("retrying/00000001700000000000", &[(&later, keyed)], None);
+    let interrupted = || page_of("retrying/00000000000000000001", &[(ID, keyed)], None);
     let cases = [
         ("status", vec![status()]),
         ("queue list", vec![status()]),
@@ -68,7 +75,7 @@ async fn output_matches_transcript() {
         ("queue failed old", vec![none(), status()]),
         ("queue failed male", vec![none(), status()]),
         ("queue failed mail/waiting", vec![]),
-        ("queue jobs mail", vec![none(), none(), none(), retrying(), one()]),
+        ("queue jobs mail", vec![none(), none(), none(), interrupted(), retrying(), one()]),
         ("queue jobs mail --state retrying -o json", vec![retrying()]),
         ("queue jobs mail --state done", vec![]),
         ("queue pause mail", vec![status()]),
@@ -78,8 +85,8 @@ async fn output_matches_transcript() {
         (&format!("queue delete mail {ID} --state retrying"), vec![retrying()]),
         ("queue retry mail", vec![]),
         ("queue retry mail 7", vec![]),
-        (&format!("queue retry mail {ID}"), vec![missing()]),
-        ("queue retry old --all", vec![none(), status()]),
+        (&format!("queue retry mail {ID}"), vec![missing(), none()]),
+        ("queue retry old --all", vec![none(), none(), status()]),
         (&format!("queue delete mail {ID} --all"), vec![]),
         (&format!("queue delete mail {ID}"), vec![deleted()]),
         ("queue delete mail --all --yes -o json", vec![one(), one(), deleted()]),

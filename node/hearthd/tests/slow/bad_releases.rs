@@ -9,8 +9,7 @@ use hearthdb_testkit::workload::Workload;
 use hearthdb_testkit::{Cluster, Options, address, binary};
 
 use crate::fixture::{
-    assert_contains, hearth, put_eventually, read_log, stop_and_verify, wait_for_text,
-    wait_unready, wait_until,
+    assert_contains, hearth, put_eventually, read_log, stop_and_verify, wait_unready, wait_until,
 };
 
 struct Deployment {
@@ -130,12 +129,12 @@ async fn deadlocked_node_leaves_the_load_balancer_and_keeps_voting() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn aborting_job_costs_one_node_at_a_time_until_it_is_set_aside() {
+async fn aborting_job_costs_one_node_at_a_time_and_backs_off() {
     let mut deployment = Deployment::start(&[]).await;
     deployment.roll_out("job").await;
     // The node that takes this write may abort before it responds, so the client needs the others.
     hearth(&deployment.cluster, "--timeout 50s kv put poison 1").expect_code(0);
-    for crash in 1..=4 {
+    for backoff in ["backs off for 0 s", "backs off for 15 s"] {
         let cluster = &mut deployment.cluster;
         let mut dead = None;
         wait_until("a node aborts", async || {
@@ -145,18 +144,13 @@ async fn aborting_job_costs_one_node_at_a_time_until_it_is_set_aside() {
         .await;
         let dead = dead.unwrap();
         let others = [(dead + 1) % 3, (dead + 2) % 3];
-        if crash == 1 {
-            let waits = |node: &usize| read_log(cluster.node(*node)).contains("so it waits until");
-            wait_until("the job waits", async || others.iter().any(waits)).await;
-            deployment.writes.wait_acknowledged(&others, 5).await.unwrap();
-        }
-        assert!(others.iter().all(|node| cluster.exit_status(*node).is_none()), "crash {crash}");
+        let waits = |node: &usize| read_log(cluster.node(*node)).contains(backoff);
+        wait_until("the job waits", async || others.iter().any(waits)).await;
+        deployment.writes.wait_acknowledged(&others, 5).await.unwrap();
+        assert!(others.iter().all(|node| cluster.exit_status(*node).is_none()), "{backoff}");
         deployment.deploy(dead, "job").await;
     }
-    for node in deployment.cluster.nodes() {
-        wait_for_text(&node.log, "the job is set aside").await;
-        assert_eq!(node.client.metric("hearth_job_set_aside").await.unwrap(), 1);
-    }
+    hearth(&deployment.cluster, "--timeout 50s kv delete poison").expect_code(0);
     deployment.roll_back_and_verify().await;
 }
 
@@ -179,16 +173,9 @@ async fn aborting_job_costs_one_node_although_that_is_slow_to_exit() {
     let others = [(dying + 1) % 3, (dying + 2) % 3];
     cluster.pause(dying).unwrap();
     put_eventually(&cluster.client(others[0]), "poison", "1").await;
-    for text in ["is frozen", "a node crashed while it ran the job"] {
-        wait_until(text, async || {
-            let is_running = others.iter().all(|node| cluster.exit_status(*node).is_none());
-            assert!(is_running, "the job has aborted a second node");
-            others.iter().any(|node| read_log(cluster.node(*node)).contains(text))
-        })
-        .await;
-        if cluster.node(dying).is_started() {
-            cluster.kill(dying).unwrap();
-        }
-    }
+    let waits = |node: &usize| read_log(cluster.node(*node)).contains("was interrupted");
+    wait_until("the job waits", async || others.iter().any(waits)).await;
+    cluster.kill(dying).unwrap();
     put_eventually(&cluster.client(others[0]), "quorum", "1").await;
+    assert!(others.iter().all(|node| cluster.exit_status(*node).is_none()));
 }

@@ -155,6 +155,9 @@ keys! {
         /// node votes and serves Hearth's API, but is not ready. With accept_application, it stands
         /// in for that application, and renames nothing
         pub store_only: bool,
+        /// Run none of the application's workers and singletons on this node. Set it on every voter,
+        /// and add learners for the jobs, so that no job can cost the quorum
+        pub no_jobs: bool,
         /// Start a new release of the application without checking that it can read its tables, and
         /// although rows fail its backfills. Requests for such rows fail. Correct the rows before you
         /// remove this setting

@@ -8,9 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use axum::{BoxError, Router};
 use hearthdb_http::{application, router};
-use hearthdb_model::limits::NAME_BYTES_MAX;
 use hearthdb_monitoring::metrics::gauge;
-use hearthdb_raft::QUEUE_PREFIX;
 use hearthdb_server::connections::listener::{self, ConnectionLimit};
 use hearthdb_server::connections::{Server, Service, bind};
 use hearthdb_server::limits::RequestLimits;
@@ -27,11 +25,9 @@ use crate::config::options::NodeOptions;
 use crate::config::program::ApplicationSettings;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
-use crate::schedule::ScheduleRunner;
+use crate::jobs::Jobs;
 use crate::schema::admit_without_tables;
 use crate::schema::guard::ReleaseGuard;
-use crate::singleton::Singleton;
-use crate::worker::Worker;
 
 /// The parts of an application that a node runs.
 #[derive(Default)]
@@ -43,9 +39,7 @@ pub(crate) struct Application {
     /// The setup, while it runs.
     pub(crate) setup: JoinSet<Result<App, BoxError>>,
     /// The jobs that have not been started.
-    pub(crate) singletons: Vec<Singleton>,
-    pub(crate) workers: Vec<Worker>,
-    pub(crate) schedules: Vec<ScheduleRunner>,
+    pub(crate) jobs: Option<Jobs>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
 }
 
@@ -116,12 +110,7 @@ impl Application {
                 && app.program.has_listener() == self.socket.is_some(),
             "App::setup, App::dev and App::single_address must not be called within a setup"
         );
-        check_singletons(&app.singletons)?;
-        self.singletons = app.singletons;
-        self.workers = Worker::prepare(app.workers, &state.registry, options.shutdown_timeout)?;
-        self.schedules = ScheduleRunner::prepare(app.schedules, &options.store.clock_shift)?;
-        let locks = self.singletons.iter().map(|singleton| singleton.lock.clone());
-        state.jobs.declare(locks.chain(self.workers.iter().map(Worker::lock)).collect());
+        self.jobs = Some(Jobs::prepare(&mut app, state, options)?);
         if let Some(json) = app.openapi {
             serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
             state.application_openapi.get_or_init(|| json);
@@ -171,9 +160,7 @@ impl Application {
              Correct the cause, and restart it"
         );
         self.socket = None;
-        self.singletons.clear();
-        self.workers.clear();
-        self.schedules.clear();
+        self.jobs = None;
         state.application_health.set_state(ApplicationState::SetupFailed);
     }
 
@@ -191,20 +178,4 @@ impl Application {
             tracing::error!(?timeout, "a shutdown hook did not finish. Raise shutdown_timeout");
         }
     }
-}
-
-fn check_singletons(singletons: &[Singleton]) -> anyhow::Result<()> {
-    for (index, Singleton { lock, .. }) in singletons.iter().enumerate() {
-        let is_unique = singletons[..index].iter().all(|other| other.lock != *lock);
-        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
-        ensure!(
-            !lock.starts_with(QUEUE_PREFIX),
-            "the name {lock:?} is reserved for a queue. Rename the singleton"
-        );
-        ensure!(
-            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
-            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
-        );
-    }
-    Ok(())
 }

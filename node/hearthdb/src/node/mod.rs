@@ -44,11 +44,11 @@ use crate::backups::{self, BackupMetrics};
 use crate::config::options::NodeOptions;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind as Kind};
+use crate::jobs::{JobHost, StopSignal, watchdog};
 use crate::node::hosting::Application;
 use crate::node::listeners::{bind_listeners, serve_clients};
 use crate::node::store::{open_store, publish_store};
-use crate::singleton::JobHost;
-use crate::{config, quorum_guard, watchdog};
+use crate::{config, quorum_guard};
 
 /// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
 /// that work finishing.
@@ -88,8 +88,6 @@ pub(crate) struct Serving {
     pub(crate) app_address: SocketAddr,
     /// Set if the application's setup fails, which the node outlives.
     pub(crate) setup_failure: Arc<OnceLock<NodeError>>,
-    /// The version of the application.
-    version: &'static str,
     options: NodeOptions,
     security: Arc<Security>,
     /// `None` on a compute-only node.
@@ -185,7 +183,6 @@ pub(crate) async fn serve(
         http_address,
         app_address,
         setup_failure: Arc::default(),
-        version: program.version,
         options,
         security,
         peer_listener,
@@ -219,16 +216,7 @@ impl Serving {
         let (mut shutdown, mut store) = (pin!(shutdown), None::<Arc<RaftStore>>);
         let (peer_listener, mut backups) = (self.peer_listener.take(), self.backups.take());
         let mut schedule = self.options.backups.take();
-        let Self {
-            ref state,
-            ref context,
-            ref options,
-            ref security,
-            ref stop,
-            notify,
-            version,
-            ..
-        } = self;
+        let Self { ref state, ref context, ref options, ref security, ref stop, notify, .. } = self;
         let application = &mut self.application;
         if options.is_compute_only {
             notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
@@ -277,22 +265,15 @@ impl Serving {
                     break Some(NodeError::new(Kind::Store, anyhow!("the store failed: {reason}")));
                 }
             }
-            if let Some(store) = &store {
-                let host = JobHost {
+            if let Some(store) = &store
+                && let Some(jobs) = application.jobs.take()
+            {
+                self.tasks.extend(jobs.spawn(&JobHost {
                     node: Arc::clone(state),
                     scheduler: Arc::clone(&context.scheduler),
                     raft: Arc::clone(store),
-                    version,
-                };
-                for worker in application.workers.drain(..) {
-                    self.tasks.push(tokio::spawn(worker.run(host.clone(), stop.subscribe())));
-                }
-                for schedule in application.schedules.drain(..) {
-                    self.tasks.push(tokio::spawn(schedule.run(host.clone(), stop.subscribe())));
-                }
-                for job in application.singletons.drain(..) {
-                    self.tasks.push(tokio::spawn(job.run(host.clone(), stop.subscribe())));
-                }
+                    stop: StopSignal(stop.subscribe()),
+                }));
             }
         };
         application.setup.abort_all();

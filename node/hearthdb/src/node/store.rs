@@ -17,8 +17,8 @@ use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 
 use crate::config::options::NodeOptions;
-use crate::quorum_guard;
-use crate::{backups, leader_clock, recovery, watchdog};
+use crate::jobs::{leader_clock, members};
+use crate::{backups, quorum_guard, recovery};
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -86,9 +86,9 @@ pub(super) fn publish_store(
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
                 quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
                 leader_clock::TOPIC => Ok(leader_clock::local_reading()),
-                watchdog::TOPIC => {
+                members::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;
-                    Ok(serde_json::json!(watchdog::local_report(&node, store)).to_string().into())
+                    Ok(serde_json::json!(members::local_report(&node, store)).to_string().into())
                 }
                 table_scans::TOPIC => {
                     Ok(serde_json::json!(node.table_scans.list()).to_string().into())

@@ -12,9 +12,11 @@ use hearth::{App, Error, Job, Key, Queue, Result, Store, Table};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::{api, client, config, empty_app, logs, serving, start, wait_until, within_timeout};
+use crate::backends::write;
+use crate::{api, client, empty_app, logs, serving, start, wait_until, within_timeout};
 
 const LIMIT: Key<u32> = Key::new("limit");
+const COMMITS: Key<i64> = Key::new("commits");
 
 async fn readiness(cluster: &Cluster, node: usize) -> String {
     api(cluster, node).get("/readyz").await.unwrap().text()
@@ -155,123 +157,85 @@ async fn a_busy_node_is_not_blocked() {
     }
 }
 
+/// Returns an application whose jobs report their payload and attempt, and then block their node if the
+/// payload is true.
+fn blocking_app(
+    queue: Queue<bool>,
+    gate: Gate,
+) -> (impl Fn() -> App + Send + Sync, mpsc::UnboundedReceiver<(bool, u32)>) {
+    let (sender, attempts) = mpsc::unbounded_channel();
+    let handler = move |job: Job, blocks| {
+        sender.send((blocks, job.attempt())).unwrap();
+        if blocks {
+            gate.block_runtime();
+            gate.wait();
+        }
+        job.transact(async |tx| -> Result<()> { Ok(_ = tx.add(COMMITS, 1)) })
+    };
+    (move || empty_app().worker(queue, 2, handler.clone()), attempts)
+}
+
 #[tokio::test]
-async fn a_job_that_blocks_its_node_stays_off_the_others() {
-    const JOBS: Queue<()> = Queue::new("blocking");
-    logs::collect();
+async fn a_blocked_node_hands_over_its_queue_and_still_commits_its_job() {
+    const JOBS: Queue<bool> = Queue::new("blocking");
     let gate = Gate::default();
     let closed = gate.close();
-    let (sender, mut attempts) = mpsc::unbounded_channel();
-    let handler = move |job: Job, ()| {
-        sender.send(job.attempt()).unwrap();
-        gate.block_runtime();
-        gate.wait();
-        async { Result::<()>::Ok(()) }
-    };
-    let cluster = start(3, move || empty_app().worker(JOBS, 1, handler.clone()), &[]).await;
-    cluster
-        .store(0)
-        .transact(async |tx| -> Result<_> { Ok(_ = tx.enqueue(JOBS, &())) })
-        .await
-        .unwrap();
-    assert_eq!(within_timeout(attempts.recv()).await, Some(1));
-    let waits = async || !logs::lines_with("delete hearth/jobs/hearth/queues/blocking").is_empty();
-    wait_until("another node has the lock, and waits", waits).await;
-    assert!(attempts.is_empty());
+    let (app, mut attempts) = blocking_app(JOBS, gate);
+    let cluster = start(2, app, &[]).await;
+    let store = cluster.store(0);
+    for blocks in [true, false] {
+        write(&store, |tx| _ = tx.enqueue(JOBS, &blocks)).await.unwrap();
+        assert_eq!(within_timeout(attempts.recv()).await, Some((blocks, 1)));
+    }
     drop(closed);
-    assert_eq!(within_timeout(attempts.recv()).await, Some(2));
+    let commits = async || store.get(COMMITS).await.unwrap().map(|entry| entry.value);
+    wait_until("both jobs commit", async || commits().await == Some(2)).await;
+    assert!(attempts.is_empty());
 }
 
 #[tokio::test]
 #[ignore = "slow: waits for the watchdog"]
-async fn a_job_that_spawns_what_blocks_its_node_spares_the_last_one() {
-    logs::collect();
+async fn a_job_that_blocks_beyond_its_timeout_is_interrupted_and_spares_the_last_node() {
+    const JOBS: Queue<bool> = Queue::new("blocking").timeout(Duration::from_secs(1));
     let gate = Gate::default();
-    let _closed = gate.close();
-    let (sender, starts) = mpsc::unbounded_channel();
-    let job = move |_| {
-        sender.send(()).unwrap();
-        gate.block_runtime();
-        std::future::pending()
-    };
-    let _cluster = start(3, move || empty_app().singleton("spawner", job.clone()), &[]).await;
-    let waits = async || !logs::lines_with("delete hearth/jobs/test/spawner").is_empty();
-    wait_until("the job waits", waits).await;
-    assert!(starts.len() <= 2, "the job has blocked every node");
-}
-
-#[tokio::test]
-#[ignore = "slow: waits for a crash to be noticed"]
-async fn after_a_crash_no_queue_starts_a_job_even_on_a_full_store() {
-    const JOBS: Queue<()> = Queue::new("bystander");
-    logs::collect();
-    let (sender, mut attempts) = mpsc::unbounded_channel();
-    let app = move || {
-        let sender = sender.clone();
-        let handler = move |_, ()| std::future::ready(sender.send(()));
-        empty_app().singleton("suspect", |_| std::future::pending()).worker(JOBS, 1, handler)
-    };
-    let flags = ["--request-timeout=50s", "--storage-data-bytes-max=1MiB"];
-    let mut cluster = Cluster::start_with(3, app, config(flags)).await.unwrap();
+    let closed = gate.close();
+    let (app, mut attempts) = blocking_app(JOBS, gate);
+    let cluster = start(2, app, &[]).await;
     let store = cluster.store(0);
-    let holder = async |cluster: &Cluster, node| {
-        let record = Key::<serde_json::Value>::new("hearth/jobs/test/suspect");
-        let record = cluster.store(node).get(record).await.unwrap()?.value;
-        Some(record["running"]["node"].as_str()?[1..].parse::<usize>().unwrap() - 1)
-    };
-    let rows = Table::<String>::new("filler/");
-    store.put(rows.key("first"), &"x".repeat(1000)).await.unwrap();
-    let mut names = 0..;
-    for bytes in [100_000, 10_000, 1000, 100, 1] {
-        while store.put(rows.key(names.next().unwrap()), &"x".repeat(bytes)).await.is_ok() {}
-    }
-    store.delete(Key::<()>::new("hearth/jobs/test/suspect")).await.unwrap();
-    while store.put(rows.key(names.next().unwrap()), "x").await.is_ok() {}
-    // Each job starts again, and so must record itself on the full store.
-    for node in 0..3 {
-        cluster.restart(node).await.unwrap();
-    }
-    wait_until("the job runs", async || holder(&cluster, 0).await.is_some()).await;
-
-    let crashed = holder(&cluster, 0).await.unwrap();
-    cluster.kill(crashed);
-    let warnings = async || logs::lines_with("delete hearth/jobs/test/suspect").len() >= 2;
-    wait_until("both other nodes withhold the job", warnings).await;
-    let store = cluster.store((crashed + 1) % 3);
-    store.delete(rows.key("first")).await.unwrap();
-    store.transact(async |tx| -> Result<_> { Ok(_ = tx.enqueue(JOBS, &())) }).await.unwrap();
-    let survivor = api(&cluster, (crashed + 1) % 3);
-    let is_overdue = async || survivor.metric("hearth_queue_overdue_seconds").await.unwrap() >= 1;
-    wait_until("the job is overdue", is_overdue).await;
-    assert!(attempts.is_empty());
-    cluster.restart(crashed).await.unwrap();
-    within_timeout(attempts.recv()).await;
+    write(&store, |tx| _ = tx.enqueue(JOBS, &true)).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some((true, 1)));
+    api(&cluster, 0).wait_metric("hearth_queue_interrupted_jobs", |jobs| jobs == 1).await;
+    cluster.advance_clock(Duration::from_secs(30)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(2), attempts.recv()).await.unwrap_err();
+    drop(closed);
+    assert_eq!(within_timeout(attempts.recv()).await, Some((true, 2)));
+    let jobs = || store.list(Table::<()>::new("hearth/queues/")).count();
+    wait_until("the job is complete", async || jobs().await.unwrap() == 0).await;
+    assert_eq!(store.get(COMMITS).await.unwrap().unwrap().value, 1);
 }
 
 #[tokio::test]
-#[ignore = "slow: waits for three crashes"]
-async fn a_job_fails_after_three_crashes() {
-    const JOBS: Queue<()> = Queue::new("crashing").backoff(Duration::from_millis(1));
+#[ignore = "slow: waits for a session to expire"]
+async fn a_full_store_records_an_interruption() {
+    const JOBS: Queue<()> = Queue::new("q");
     let (sender, mut attempts) = mpsc::unbounded_channel();
     let handler = move |job: Job, ()| {
         sender.send(job.attempt()).unwrap();
         std::future::pending::<Result<()>>()
     };
-    let mut cluster = start(1, move || empty_app().worker(JOBS, 1, handler.clone()), &[]).await;
-    cluster
-        .store(0)
-        .transact(async |tx| -> Result<_> { Ok(_ = tx.enqueue(JOBS, &())) })
-        .await
-        .unwrap();
-    for attempt in 1..=3 {
-        assert_eq!(within_timeout(attempts.recv()).await, Some(attempt));
-        cluster.kill(0);
-        cluster.restart(0).await.unwrap();
+    let app = move || empty_app().worker(JOBS, 1, handler.clone());
+    let mut cluster = start(1, app, &["--storage-data-bytes-max=1MiB"]).await;
+    let store = cluster.store(0);
+    write(&store, |tx| _ = tx.enqueue(JOBS, &()).key("k")).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some(1));
+    let rows = Table::<String>::new("filler/");
+    let mut names = 0..;
+    for bytes in [100_000, 10_000, 1000, 100, 1] {
+        while store.put(rows.key(names.next().unwrap()), &"x".repeat(bytes)).await.is_ok() {}
     }
-    let failed = Table::<()>::new("hearth/queues/crashing/failed/");
-    wait_until("it fails", async || cluster.store(0).list(&failed).count().await.unwrap() == 1)
-        .await;
-    assert!(attempts.is_empty());
+    cluster.kill(0);
+    cluster.restart(0).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some(2));
 }
 
 #[tokio::test]

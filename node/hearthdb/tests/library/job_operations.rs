@@ -44,7 +44,8 @@ async fn start_in(directory: &Path, app: App, flags: &[&str]) -> (Node, Client) 
 
 async fn wait_for_failed_jobs(api: &Client, failed: u64) {
     let expected = json!({"name": "work", "node": "n1", "paused": false, "waiting": 0,
-        "scheduled": 0, "running": 0, "retrying": 0, "failed": failed, "overdue_ms": 0});
+        "scheduled": 0, "running": 0, "interrupted": 0, "retrying": 0, "failed": failed,
+        "overdue_ms": 0});
     let is_idle = async || api.get_json("v1/cluster").await.unwrap()["queues"][0] == expected;
     wait_until("only the failed jobs are left", is_idle).await;
 }

@@ -3,10 +3,12 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use hearth::testing::Cluster;
 use hearth::{App, Code, Error, Key, Result, Store, Table};
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 
 use crate::backends::write;
 use crate::{client, config, empty_app, start, wait_until, within_timeout};
@@ -35,6 +37,12 @@ async fn holder(cluster: &Cluster) -> usize {
 
 async fn holder_token(cluster: &Cluster) -> Option<u64> {
     client(cluster, 0).get_json("v1/locks/test/job").await.unwrap()["holders"][0]["token"].as_u64()
+}
+
+async fn wait_for_interruptions(store: &Store, count: u64) {
+    let record = Key::<serde_json::Value>::new("hearth/jobs/test/job");
+    let check = async || store.get(&record).await.unwrap().unwrap().value["interruptions"] == count;
+    wait_until("the interruption is recorded", check).await;
 }
 
 /// A paused instance is one that uses its store after another has started.
@@ -82,23 +90,30 @@ async fn moves_after_a_stop_a_crash_and_a_partition_and_ends_without_a_quorum() 
             cluster.stop(node).await.unwrap()
         }
         within_timeout(instance.1.closed()).await;
-        // After a crash, the job waits for the node that it may have crashed.
         if is_crash {
-            cluster.restart(node).await.unwrap();
+            // The job waits for a spare voter, but not for ever.
+            wait_for_interruptions(&cluster.store((node + 1) % 3), 1).await;
+            assert!(instances.is_empty());
+            cluster.advance_clock(Duration::from_secs(30)).await.unwrap();
         }
         instance = within_timeout(instances.recv()).await.unwrap();
-        if !is_crash {
-            cluster.restart(node).await.unwrap();
-        }
+        cluster.restart(node).await.unwrap();
     }
-    cluster.partition(&[holder(&cluster).await]);
-    instance = within_timeout(instances.recv()).await.unwrap();
+    let node = holder(&cluster).await;
+    cluster.partition(&[node]);
+    wait_for_interruptions(&cluster.store((node + 1) % 3), 2).await;
     cluster.heal();
+    // Every voter is healthy, but the job backs off.
+    timeout(Duration::from_secs(2), instances.recv()).await.unwrap_err();
+    cluster.advance_clock(Duration::from_secs(15)).await.unwrap();
+    instance = within_timeout(instances.recv()).await.unwrap();
     let node = holder(&cluster).await;
     let others = [(node + 1) % 3, (node + 2) % 3];
     others.into_iter().for_each(|other| cluster.kill(other));
     within_timeout(instance.1.closed()).await;
     cluster.restart(others[0]).await.unwrap();
+    cluster.advance_clock(Duration::from_secs(3600)).await.unwrap();
+    cluster.restart(others[1]).await.unwrap();
     let (store, _alive) = within_timeout(instances.recv()).await.unwrap();
     assert_eq!(store.add(COUNT, 1).await.unwrap(), 1);
 }

@@ -1,66 +1,107 @@
-//! The status and the metrics of an application's singletons and queues.
+//! The status and the metrics of an application's singletons, queues and schedules.
 //!
-//! Both come from the keys and locks of the local state, so any node reports any job, and no value
-//! is read.
+//! They come from the local state, so any node reports any job. `hearthdb::jobs` runs the jobs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
-use std::time::{Instant, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use hearthdb_api::cluster::{ClusterClock, QueueStatus, SingletonStatus};
+use hearthdb_api::cluster::{ClusterClock, QueueStatus, ScheduleStatus, SingletonStatus};
+use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
-use hearthdb_raft::{KeyRange, QUEUE_PREFIX, RaftStore, State};
+use hearthdb_raft::{KeyRange, RaftStore, State};
 use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
+/// Held by the one queue that may run its interrupted jobs. Its value is the name of that queue.
+pub const INTERRUPTED_LOCK: &str = "hearth/workers/interrupted";
 /// Maximum number of steps of a search for undeclared jobs. Clients can write keys and take locks
 /// under the same prefixes.
 const SEARCH_STEPS_MAX: usize = 64;
+
+/// The name and the help of a gauge, and its value for a status.
+type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
+
+const QUEUE_GAUGES: [Gauge<QueueStatus>; 8] = [
+    ("hearth_queue_paused", "1 if the queue is paused, and 0 otherwise.", |queue| {
+        Some(queue.paused.into())
+    }),
+    ("hearth_queue_waiting_jobs", "Number of jobs that are due or delayed.", |queue| {
+        Some(queue.waiting)
+    }),
+    ("hearth_queue_scheduled_jobs", "Number of jobs that wait for their time.", |queue| {
+        Some(queue.scheduled)
+    }),
+    ("hearth_queue_running_jobs", "Number of jobs that a worker has claimed.", |queue| {
+        Some(queue.running)
+    }),
+    ("hearth_queue_interrupted_jobs", "Number of jobs whose node has died.", |queue| {
+        Some(queue.interrupted)
+    }),
+    ("hearth_queue_retrying_jobs", "Number of jobs that wait for a backoff.", |queue| {
+        Some(queue.retrying)
+    }),
+    ("hearth_queue_failed_jobs", "Number of jobs without attempts left.", |queue| {
+        Some(queue.failed)
+    }),
+    (
+        "hearth_queue_overdue_seconds",
+        "Time since the oldest job that is not running became due, or 0.",
+        |queue| Some(queue.overdue_ms / 1000),
+    ),
+];
+
+const SCHEDULE_GAUGES: [Gauge<ScheduleStatus>; 3] = [
+    (
+        "hearth_schedule_last_slot_timestamp_seconds",
+        "The latest slot that has had a job.",
+        |schedule| Some(schedule.last_slot_ms? / 1000),
+    ),
+    ("hearth_schedule_next_slot_timestamp_seconds", "The next slot to get a job.", |schedule| {
+        Some(schedule.next_slot_ms? / 1000)
+    }),
+    (
+        "hearth_schedule_ahead_seconds",
+        "Time for which the schedule skips its slots because a leader's clock was ahead, or 0.",
+        |schedule| Some(schedule.ahead_ms / 1000),
+    ),
+];
+
+/// The jobs of this node's release, whether or not it runs them.
+pub struct DeclaredJobs {
+    pub singleton_locks: Vec<String>,
+    pub queue_locks: Vec<String>,
+    /// The definitions by name.
+    pub schedules: BTreeMap<String, String>,
+}
 
 /// The jobs that this node has declared, and the metrics of all jobs.
 pub struct Jobs {
     /// Limits the warnings about jobs that cannot start, by lock.
     pub log_throttle: LogThrottle,
-    /// Held by a job that is suspected of crashing nodes, while it starts.
-    pub trial: tokio::sync::Mutex<()>,
-    /// The first session that this process opened for a job. It orders the starts of the nodes.
-    pub first_session: OnceLock<u64>,
-    /// The start of this process.
-    pub started: Instant,
-    locks: OnceLock<Vec<String>>,
-    /// The locks of the jobs that wait for a voter that they may have crashed.
-    suspects: Mutex<BTreeSet<String>>,
-    set_aside: IntGaugeVec,
+    /// The cluster clock when this process began to compete for jobs. It orders the starts of the nodes.
+    pub started_ms: OnceLock<u64>,
+    /// A task keeps them current, because they are in values, which a scrape cannot wait for.
+    pub schedules: Mutex<Vec<ScheduleStatus>>,
+    declared: OnceLock<DeclaredJobs>,
     failures: IntCounterVec,
     active: IntGaugeVec,
-    paused: IntGaugeVec,
-    waiting: IntGaugeVec,
-    scheduled: IntGaugeVec,
-    running: IntGaugeVec,
-    retrying: IntGaugeVec,
-    failed: IntGaugeVec,
-    overdue: IntGaugeVec,
+    queue_gauges: Vec<IntGaugeVec>,
+    schedule_gauges: Vec<IntGaugeVec>,
 }
 
 impl Jobs {
     pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
-        let by_queue = |name, help| gauge_vec(registry, name, help, "queue");
+        let by_queue = QUEUE_GAUGES.map(|(name, help, _)| gauge_vec(registry, name, help, "queue"));
+        let by_schedule =
+            SCHEDULE_GAUGES.map(|(name, help, _)| gauge_vec(registry, name, help, "schedule"));
         Ok(Self {
             log_throttle: LogThrottle::default(),
-            trial: tokio::sync::Mutex::default(),
-            first_session: OnceLock::new(),
-            started: Instant::now(),
-            locks: OnceLock::new(),
-            suspects: Mutex::default(),
-            set_aside: gauge_vec(
-                registry,
-                "hearth_job_set_aside",
-                "1 if the singleton or the queue's worker does not run, because it has repeatedly \
-                 crashed or blocked a node.",
-                "lock",
-            )?,
+            started_ms: OnceLock::new(),
+            schedules: Mutex::default(),
+            declared: OnceLock::new(),
             failures: counter_vec(
                 registry,
                 "hearth_job_failures_total",
@@ -73,37 +114,31 @@ impl Jobs {
                 "1 if this node runs the singleton or the queue's worker, and 0 otherwise.",
                 "lock",
             )?,
-            paused: by_queue("hearth_queue_paused", "1 if the queue is paused, and 0 otherwise.")?,
-            scheduled: by_queue(
-                "hearth_queue_scheduled_jobs",
-                "Number of jobs that were enqueued for a time, and have not started.",
-            )?,
-            retrying: by_queue(
-                "hearth_queue_retrying_jobs",
-                "Number of jobs that wait for another attempt.",
-            )?,
-            waiting: by_queue(
-                "hearth_queue_waiting_jobs",
-                "Number of jobs that are due or delayed.",
-            )?,
-            running: by_queue(
-                "hearth_queue_running_jobs",
-                "Number of jobs that a worker has claimed.",
-            )?,
-            failed: by_queue("hearth_queue_failed_jobs", "Number of jobs without attempts left.")?,
-            overdue: by_queue(
-                "hearth_queue_overdue_seconds",
-                "Time since the oldest job that is not running became due, or 0.",
-            )?,
+            queue_gauges: by_queue.into_iter().collect::<Result<_, _>>()?,
+            schedule_gauges: by_schedule.into_iter().collect::<Result<_, _>>()?,
         })
     }
 
-    /// Sets the locks of this node's singletons and workers. Only the first call has an effect.
-    pub fn declare(&self, locks: Vec<String>) {
-        for lock in self.locks.get_or_init(|| locks) {
+    /// Only the first call has an effect.
+    pub fn declare(&self, jobs: DeclaredJobs) {
+        self.declared.get_or_init(|| jobs);
+        for lock in self.declared_locks() {
             // A rate would miss the first failure of a series that did not start at zero.
             self.failures.with_label_values(&[lock]);
         }
+    }
+
+    /// Returns `None` until the application's setup has succeeded.
+    pub fn declared(&self) -> Option<&DeclaredJobs> {
+        self.declared.get()
+    }
+
+    /// Returns the locks of this node's singletons and workers.
+    pub fn declared_locks(&self) -> impl Iterator<Item = &str> {
+        let declared = self.declared().into_iter();
+        declared
+            .flat_map(|own| own.singleton_locks.iter().chain(&own.queue_locks))
+            .map(String::as_str)
     }
 
     /// Counts an error or a panic of the job with this lock.
@@ -111,41 +146,15 @@ impl Jobs {
         self.failures.with_label_values(&[lock]).inc();
     }
 
-    /// Records whether the job with this lock waits for a voter that it may have crashed.
-    pub fn record_suspect(&self, lock: &str, is_suspect: bool) {
-        if is_suspect {
-            self.suspects.lock().insert(lock.to_owned());
-        } else {
-            self.suspects.lock().remove(lock);
-        }
-    }
-
-    /// Returns whether there is such a job. No queue may then start one.
-    pub fn has_suspect(&self) -> bool {
-        !self.suspects.lock().is_empty()
-    }
-
-    /// Records whether the job with this lock is set aside, and returns the previous answer.
-    pub fn record_set_aside(&self, lock: &str, is_set_aside: bool) -> bool {
-        let gauge = self.set_aside.with_label_values(&[lock]);
-        let was_set_aside = gauge.get() == 1;
-        gauge.set(is_set_aside.into());
-        was_set_aside
-    }
-
-    /// Returns the locks of this node's singletons and workers.
-    pub fn declared_locks(&self) -> impl Iterator<Item = &str> {
-        self.locks.get().into_iter().flatten().map(String::as_str)
-    }
-
     /// Returns the singletons that this node declares or another one runs.
     pub fn singletons(&self, store: &RaftStore) -> Vec<SingletonStatus> {
         let view = store.unchecked_view();
         let prefix = view.application().map(|name| format!("{name}/"));
         let held = prefix.iter().flat_map(|prefix| held_locks(&view, prefix));
-        let locks = self.declared_locks().chain(held).filter(|it| !it.starts_with(QUEUE_PREFIX));
+        let declared = self.declared().into_iter().flat_map(|own| &own.singleton_locks);
+        let locks = BTreeSet::from_iter(declared.map(String::as_str).chain(held));
         let status = |lock: &str| SingletonStatus { name: lock.into(), node: holder(&view, lock) };
-        BTreeSet::from_iter(locks).into_iter().map(status).collect()
+        locks.into_iter().map(status).collect()
     }
 
     /// Returns the queues that have a worker or jobs.
@@ -167,30 +176,35 @@ impl Jobs {
     }
 
     pub(crate) fn update_gauges(&self, store: &RaftStore, own_name: &str) {
-        let singletons = self.singletons(store);
         let queues = self.queues(store);
-        let Self { active, paused, waiting, scheduled, running, retrying, failed, overdue, .. } =
-            self;
-        for gauges in [active, paused, waiting, scheduled, running, retrying, failed, overdue] {
-            gauges.reset();
+        let singletons = self.singletons(store).into_iter().map(|job| (job.name, job.node));
+        let workers =
+            queues.iter().map(|queue| (QueueKeys(&queue.name).lock(), queue.node.clone()));
+        self.active.reset();
+        for (lock, node) in singletons.chain(workers) {
+            self.active.with_label_values(&[lock]).set((node.as_deref() == Some(own_name)).into());
         }
-        let set = |gauges: &IntGaugeVec, label: &str, value: u64| {
+        for (gauges, (.., value)) in self.queue_gauges.iter().zip(QUEUE_GAUGES) {
+            replace_series(gauges, queues.iter().map(|queue| (&queue.name, value(queue))));
+        }
+        let schedules = self.schedules.lock();
+        for (gauges, (.., value)) in self.schedule_gauges.iter().zip(SCHEDULE_GAUGES) {
+            replace_series(
+                gauges,
+                schedules.iter().map(|schedule| (&schedule.name, value(schedule))),
+            );
+        }
+    }
+}
+
+fn replace_series<'a>(
+    gauges: &IntGaugeVec,
+    series: impl Iterator<Item = (&'a String, Option<u64>)>,
+) {
+    gauges.reset();
+    for (label, value) in series {
+        if let Some(value) = value {
             gauges.with_label_values(&[label]).set(value.cast_signed());
-        };
-        let is_own = |node: Option<String>| u64::from(node.as_deref() == Some(own_name));
-        for SingletonStatus { name, node } in singletons {
-            set(&self.active, &name, is_own(node));
-        }
-        for queue in queues {
-            let name = &queue.name;
-            set(active, &[QUEUE_PREFIX, name].concat(), is_own(queue.node));
-            set(paused, name, queue.paused.into());
-            set(waiting, name, queue.waiting);
-            set(scheduled, name, queue.scheduled);
-            set(running, name, queue.running);
-            set(retrying, name, queue.retrying);
-            set(failed, name, queue.failed);
-            set(overdue, name, queue.overdue_ms / 1000);
         }
     }
 }
@@ -214,21 +228,44 @@ pub fn holder(view: &State, lock: &str) -> Option<String> {
     view.job_holding(lock).map(|entry| String::from_utf8_lossy(entry.request.value).into_owned())
 }
 
+/// Returns the keys of the jobs in `state`.
+pub fn state_range(keys: QueueKeys<'_>, state: JobState) -> KeyRange {
+    let range = keys.state_range(state);
+    KeyRange { start: range.start.into(), end: Some(range.end.into()) }
+}
+
+/// Returns whether an operator has paused this queue, or all queues.
+pub fn is_paused(view: &State, keys: QueueKeys<'_>) -> bool {
+    keys.pauses().iter().any(|key| view.get(key).is_some())
+}
+
 fn queue_status(view: &State, name: &str, now_ms: u64, wall_ms: u64) -> QueueStatus {
     let keys = QueueKeys(name);
-    let count = |state| view.count_client_keys(&KeyRange::prefix(keys.state_prefix(state)));
+    let count = |state| view.count_client_keys(&state_range(keys, state));
     let overdue_ms = |state, now_ms: u64| {
-        let mut rows = view.scan_prefix(keys.state_prefix(state)).take(SEARCH_STEPS_MAX);
+        let mut rows = view.range(&state_range(keys, state)).take(SEARCH_STEPS_MAX);
         let oldest = rows.find_map(|(key, _)| keys.parse(key));
         oldest.map_or(0, |job| now_ms.saturating_sub(job.due_ms))
     };
+    let node = holder(view, &keys.lock());
+    let paused = is_paused(view, keys);
+    let interrupted = count(JobState::Interrupted);
+    let reason = match holder(view, INTERRUPTED_LOCK) {
+        _ if paused => "the queue to be resumed".to_owned(),
+        _ if node.is_none() => "a worker".to_owned(),
+        Some(queue) if queue == name => "other jobs of this queue to end".to_owned(),
+        Some(queue) => format!("the interrupted jobs of the queue {queue}"),
+        None => "a spare voter, because a member is down or blocked".to_owned(),
+    };
     QueueStatus {
         name: name.to_owned(),
-        node: holder(view, &[QUEUE_PREFIX, name].concat()),
-        paused: keys.pauses().iter().any(|key| view.get(key).is_some()),
+        node,
+        paused,
         waiting: count(JobState::Waiting),
         scheduled: count(JobState::Scheduled),
         running: count(JobState::Running),
+        interrupted,
+        interrupted_reason: (interrupted > 0).then_some(reason),
         retrying: count(JobState::Retrying),
         failed: count(JobState::Failed),
         overdue_ms: overdue_ms(JobState::Waiting, now_ms)

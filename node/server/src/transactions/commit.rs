@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use hearthdb_raft::{Action, KeyRange, Op, QUEUE_PREFIX, Txn};
+use hearthdb_model::keys::QUEUE_PREFIX;
+use hearthdb_raft::{Action, KeyRange, Op, Txn};
 use hearthdb_store::backend::{Commit, CommitOutcome, Operation};
 
 use crate::request::caller::Caller;

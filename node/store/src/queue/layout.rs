@@ -8,9 +8,11 @@
 //! | `scheduled/DUE/ID` | may start at `DUE` on the leader's wall clock | 11 |
 //! | `running/ID` | was claimed by a worker, which may have stopped since | 10 |
 //! | `retrying/DUE/ID` | has failed an attempt, and may start again at `DUE` on the cluster clock | 11 |
+//! | `retrying/N/ID` | has been interrupted `N` times, with `N` below 10, and waits for a spare voter | 11 |
 //! | `failed/ID` | has no attempts left | 10 |
 //!
-//! Counts and the oldest due time therefore need no values. A value is a [`JobRow`].
+//! Counts and the oldest due time therefore need no values. A value is a [`JobRow`]. Release 0.6.0 takes an
+//! interrupted job for an overdue retry, so a rollback strands none.
 //!
 //! Level 11 adds two rows that are not jobs. No job starts while `paused` exists. `keys/KEY` has, as a
 //! JSON string, the [`JobLocation`] at which the latest job with that key waits, or last waited. It is
@@ -18,8 +20,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::ops::Range;
 
 use bytes::Bytes;
+use hearthdb_model::keys::{QUEUE_PREFIX, QUEUES_PAUSED_KEY, WORKER_PREFIX};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -28,12 +32,6 @@ use serde_json::value::RawValue;
 use crate::name::decode_name;
 use crate::{Code, Error, Id, Result};
 
-/// The prefix of all jobs.
-pub const PREFIX: &str = "hearth/queues/";
-/// The prefix of the cursors of schedules.
-pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
-/// While this key exists, all queues are paused.
-pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
 /// The feature level of keys, times, pauses and the state [`JobState::Retrying`].
 pub const EXTENDED_LEVEL: u16 = 11;
 /// Maximum size of a job's key. Percent-encoding can triple it.
@@ -46,6 +44,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 pub const ERROR_BYTES_MAX: usize = 512;
 /// Maximum size of a valid row. It leaves room for an error within the limit of a value.
 const ROW_BYTES_MAX: usize = 1 << 20;
+/// A lower due time of a retry is a number of interruptions.
+const RETRY_DUE_MS_MIN: u64 = 10;
 
 /// Returns whether `name` has 1 to 64 ASCII letters, digits, `-`, `_` and `.`.
 pub const fn is_valid_name(name: &str) -> bool {
@@ -63,21 +63,29 @@ pub enum JobState {
     Waiting,
     Scheduled,
     Running,
+    Interrupted,
     Retrying,
     Failed,
 }
 
 impl JobState {
     /// All states.
-    pub const ALL: [Self; 5] =
-        [Self::Waiting, Self::Scheduled, Self::Running, Self::Retrying, Self::Failed];
+    pub const ALL: [Self; 6] = [
+        Self::Waiting,
+        Self::Scheduled,
+        Self::Running,
+        Self::Interrupted,
+        Self::Retrying,
+        Self::Failed,
+    ];
 
-    /// Returns the name that keys and operators use.
+    /// Returns the name that operators use.
     pub fn name(self) -> &'static str {
         match self {
             Self::Waiting => "waiting",
             Self::Scheduled => "scheduled",
             Self::Running => "running",
+            Self::Interrupted => "interrupted",
             Self::Retrying => "retrying",
             Self::Failed => "failed",
         }
@@ -88,8 +96,13 @@ impl JobState {
         Self::ALL.into_iter().find(|state| state.name() == name)
     }
 
-    /// Returns whether a job in this state waits for its due time.
-    pub fn has_due_time(self) -> bool {
+    /// Returns the segment of the keys of its jobs.
+    fn segment(self) -> &'static str {
+        if self == Self::Interrupted { Self::Retrying.name() } else { self.name() }
+    }
+
+    /// Returns whether a job in this state waits for an attempt.
+    pub fn is_pending(self) -> bool {
         !matches!(self, Self::Running | Self::Failed)
     }
 }
@@ -99,7 +112,8 @@ impl JobState {
 pub struct JobLocation {
     /// The job's state.
     pub state: JobState,
-    /// In milliseconds since the Unix epoch, or 0 if the state has no due time.
+    /// In milliseconds since the Unix epoch, or 0 unless the job is pending. For an interrupted job, it is
+    /// the number of [interruptions](Self::interruptions).
     pub due_ms: u64,
     /// The job's ID.
     pub id: Id,
@@ -116,6 +130,17 @@ impl JobLocation {
         Self { state: JobState::Running, due_ms: 0, id }
     }
 
+    /// Returns the location of a job that has had this number of interruptions.
+    pub fn interrupted(interruptions: u32, id: Id) -> Self {
+        let due_ms = u64::from(interruptions).min(RETRY_DUE_MS_MIN - 1);
+        Self { state: JobState::Interrupted, due_ms, id }
+    }
+
+    /// Returns the number of interruptions of an interrupted job, and 0 for any other.
+    pub fn interruptions(self) -> u64 {
+        if self.state == JobState::Interrupted { self.due_ms.max(1) } else { 0 }
+    }
+
     /// Returns the location of a failed job.
     pub fn failed(id: Id) -> Self {
         Self { state: JobState::Failed, due_ms: 0, id }
@@ -124,22 +149,25 @@ impl JobLocation {
     /// Reverses [`fmt::Display`].
     pub fn parse(text: &str) -> Option<Self> {
         let (state, rest) = text.split_once('/')?;
-        let state = JobState::parse(state)?;
-        if !state.has_due_time() {
+        let state = JobState::parse(state).filter(|state| *state != JobState::Interrupted)?;
+        if !state.is_pending() {
             return Some(Self { state, due_ms: 0, id: decode_name(rest, 0).ok()? });
         }
         let (due_ms, id) = rest.split_once('/')?;
-        Some(Self { state, due_ms: decode_name(due_ms, 0).ok()?, id: decode_name(id, 0).ok()? })
+        let due_ms = decode_name(due_ms, 0).ok()?;
+        let is_interrupted = state == JobState::Retrying && due_ms < RETRY_DUE_MS_MIN;
+        let state = if is_interrupted { JobState::Interrupted } else { state };
+        Some(Self { state, due_ms, id: decode_name(id, 0).ok()? })
     }
 }
 
 impl fmt::Display for JobLocation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { state, due_ms, id } = self;
-        if state.has_due_time() {
-            write!(f, "{}/{due_ms:020}/{id}", state.name())
+        if state.is_pending() {
+            write!(f, "{}/{due_ms:020}/{id}", state.segment())
         } else {
-            write!(f, "{}/{id}", state.name())
+            write!(f, "{}/{id}", state.segment())
         }
     }
 }
@@ -151,35 +179,51 @@ pub struct QueueKeys<'a>(pub &'a str);
 impl<'a> QueueKeys<'a> {
     /// Returns the queue whose prefix `key` has.
     pub fn of(key: &'a [u8]) -> Option<Self> {
-        let rest = key.strip_prefix(PREFIX.as_bytes())?;
+        let rest = key.strip_prefix(QUEUE_PREFIX.as_bytes())?;
         let name = str::from_utf8(&rest[..rest.iter().position(|byte| *byte == b'/')?]).ok()?;
         is_valid_name(name).then_some(Self(name))
     }
 
     /// Returns the prefix of all jobs.
     pub fn prefix(self) -> String {
-        format!("{PREFIX}{}/", self.0)
+        format!("{QUEUE_PREFIX}{}/", self.0)
     }
 
-    /// Returns the prefix of the jobs in `state`. They sort by their due time, and then by their ID.
-    pub fn state_prefix(self, state: JobState) -> String {
-        format!("{PREFIX}{}/{}/", self.0, state.name())
+    /// Returns the keys of the jobs in `state`. They sort by their due time, and then by their ID.
+    pub fn state_range(self, state: JobState) -> Range<String> {
+        let segment = self.prefix() + state.segment();
+        let first_retry = || format!("{segment}/{RETRY_DUE_MS_MIN:020}");
+        let start = if state == JobState::Retrying { first_retry() } else { format!("{segment}/") };
+        // The character 0 follows the slash.
+        let end =
+            if state == JobState::Interrupted { first_retry() } else { format!("{segment}0") };
+        start..end
+    }
+
+    /// Returns the lock of the node that starts the jobs.
+    pub fn lock(self) -> String {
+        format!("{QUEUE_PREFIX}{}", self.0)
+    }
+
+    /// Returns the lock that the worker with this session holds for as long as it may run jobs.
+    pub fn worker_lock(self, session: u64) -> String {
+        format!("{WORKER_PREFIX}{}/{session}", self.0)
     }
 
     /// Returns the key of a job.
     pub fn job(self, location: JobLocation) -> String {
-        format!("{PREFIX}{}/{location}", self.0)
+        format!("{QUEUE_PREFIX}{}/{location}", self.0)
     }
 
     /// Reverses [`QueueKeys::job`].
     pub fn parse(self, key: &[u8]) -> Option<JobLocation> {
-        let name = str::from_utf8(key).ok()?.strip_prefix(PREFIX)?;
+        let name = str::from_utf8(key).ok()?.strip_prefix(QUEUE_PREFIX)?;
         JobLocation::parse(name.strip_prefix(self.0)?.strip_prefix('/')?)
     }
 
     /// Returns the key of the row that names the latest job with `job_key`.
     pub fn latest(self, job_key: &str) -> String {
-        format!("{PREFIX}{}/keys/{}", self.0, utf8_percent_encode(job_key, NON_ALPHANUMERIC))
+        format!("{QUEUE_PREFIX}{}/keys/{}", self.0, utf8_percent_encode(job_key, NON_ALPHANUMERIC))
     }
 
     /// Returns the key that pauses only this queue.
@@ -200,9 +244,9 @@ type Members = BTreeMap<String, Box<RawValue>>;
 pub struct JobRow {
     /// The number of attempts that have started.
     pub attempts: u32,
-    /// The number of attempts during which their node crashed or was blocked.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub crashes: Option<u32>,
+    /// The number of attempts during which the session of their worker ended.
+    #[serde(rename = "crashes", skip_serializing_if = "Option::is_none")]
+    pub interruptions: Option<u32>,
     /// The reason for which the latest unsuccessful attempt ended.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
@@ -238,7 +282,7 @@ impl JobRow {
         key.as_deref().map(check_key).transpose().map_err(not_a_job)?;
         Ok(Self {
             attempts: take(&mut members, "attempts")?.unwrap_or(0),
-            crashes: take(&mut members, "crashes")?,
+            interruptions: take(&mut members, "crashes")?,
             error: take(&mut members, "error")?,
             failed_at_ms: take(&mut members, "failed_at_ms")?,
             key,

@@ -1,5 +1,7 @@
 //! An operator's access to jobs.
 
+use std::ops::Range;
+
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
@@ -19,7 +21,9 @@ impl Store {
     ) -> BoxStream<'static, Result<(JobLocation, Result<JobRow>)>> {
         let store = self.clone();
         let queue = queue.to_owned();
-        let request = first_page(KeyRange::prefix(QueueKeys(&queue).state_prefix(state)));
+        let Range { start, end } = QueueKeys(&queue).state_range(state);
+        let all = KeyRange::prefix(QueueKeys(&queue).prefix());
+        let request = first_page(all.starting_at(start).before(end));
         let rows = stream::once(async move {
             let page = store.backend()?.list(request.clone()).await?;
             Result::<_>::Ok(continue_list(store, request, page))
@@ -35,8 +39,8 @@ impl Store {
         jobs.boxed()
     }
 
-    /// Makes a job due. A failed one gets all of its attempts back. Returns false if there is no such
-    /// job, or if it is running.
+    /// Makes a job due. A failed one gets all of its attempts back, and an interrupted one needs no spare
+    /// voter. Returns false if there is no such job, or if it is running.
     pub async fn retry_job(&self, queue: &str, job: JobLocation) -> Result<bool> {
         if job.state == JobState::Running {
             return Ok(false);
@@ -57,7 +61,7 @@ impl Store {
             match row {
                 Some(mut row) if job.state == JobState::Failed => {
                     row.attempts = 0;
-                    row.crashes = None;
+                    row.interruptions = None;
                     row.error = None;
                     row.failed_at_ms = None;
                     json = row.encode()?;

@@ -217,7 +217,7 @@ fn require_extended_level(level: u16) -> Result<()> {
 /// An invalid value counts as absent, and so is replaced by the next enqueue.
 fn decode_location(json: Option<Bytes>) -> Option<JobLocation> {
     let location = JobLocation::parse(&serde_json::from_slice::<String>(&json?).ok()?)?;
-    location.state.has_due_time().then_some(location)
+    location.state.is_pending().then_some(location)
 }
 
 fn encode_location(location: Option<JobLocation>) -> Change {

@@ -322,8 +322,7 @@ impl Link {
             (self.address.clone(), self.handshake.clone(), Arc::clone(&self.registry));
         Box::pin(async move {
             let connection = registry.connect(&address, &handshake).await?;
-            let on_close = move || registry.record_disconnect(handshake.to);
-            Ok(Arc::new(LiveConnection::start(connection, handshake.channel, on_close)))
+            Ok(Arc::new(LiveConnection::start(connection, handshake.channel)))
         })
     }
 }
@@ -338,12 +337,7 @@ impl LiveConnection {
         self.pending.is_open() && !self.frames.is_closed()
     }
 
-    /// Calls `on_close` if it is the peer that closes the connection.
-    fn start(
-        connection: Connection,
-        channel: Channel,
-        on_close: impl FnOnce() + Send + 'static,
-    ) -> Self {
+    fn start(connection: Connection, channel: Channel) -> Self {
         let Connection { mut reader, mut writer, version, .. } = connection;
         let pending = Arc::new(PendingRequests::new());
         let (frames, mut queue) = mpsc::channel::<Bytes>(QUEUE_FRAMES_MAX);
@@ -392,9 +386,6 @@ impl LiveConnection {
                     },
                 }
             };
-            if failure.as_ref().is_none_or(frame::is_closed_by_peer) {
-                on_close();
-            }
             if let Some(error) = failure {
                 tracing::debug!(%error, "peer connection lost");
             }

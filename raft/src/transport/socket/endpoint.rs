@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
@@ -20,23 +19,6 @@ const REFRESH_TIMEOUT: Duration = Duration::from_millis(50);
 /// Timeout for establishing a TCP connection, which takes one round trip. It does not grow, because
 /// the kernel retries ever more rarely, and would notice the end of a partition late.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Timeout for each of the two steps of a probe.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The reaction of a peer port to a connection that sends nothing, and ends at once.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PortState {
-    /// A process ended the connection too. That may be a proxy.
-    Responsive,
-    /// The kernel accepted the connection, but no process reacted. It may be stopped, starved, or
-    /// writing a core dump.
-    Frozen,
-    /// The kernel refused or reset the connection, so the process has exited.
-    Closed,
-    /// Not even the kernel responded, as after a power loss or a partition, or with a full listen queue.
-    Unreachable,
-}
 
 /// An address that this node dials.
 pub(crate) struct Endpoint {
@@ -67,24 +49,6 @@ impl Endpoint {
     /// Opens a TCP connection.
     pub(crate) async fn dial(&self) -> io::Result<TcpStream> {
         timeout(CONNECT_TIMEOUT, self.dial_each_address()).await?
-    }
-
-    /// Finds out whether a process is running at this address.
-    pub(crate) async fn probe(&self) -> PortState {
-        let reaction = async {
-            let mut stream = timeout(PROBE_TIMEOUT, self.dial()).await??;
-            let end = async {
-                stream.shutdown().await?;
-                stream.read(&mut [0]).await.map(|_| PortState::Responsive)
-            };
-            timeout(PROBE_TIMEOUT, end).await.unwrap_or(Ok(PortState::Frozen))
-        };
-        reaction.await.unwrap_or_else(|error| match error.kind() {
-            io::ErrorKind::ConnectionRefused
-            | io::ErrorKind::ConnectionReset
-            | io::ErrorKind::NotConnected => PortState::Closed,
-            _ => PortState::Unreachable,
-        })
     }
 
     async fn dial_each_address(&self) -> io::Result<TcpStream> {
@@ -132,23 +96,10 @@ impl Endpoint {
     }
 }
 
-#[cfg(test)]
+#[cfg(all(test, feature = "simulation"))]
 mod tests {
     use super::*;
 
-    /// Linux ignores a connection while the listen queue is full, as a failed host does.
-    #[cfg(target_os = "linux")]
-    #[tokio::test]
-    async fn a_host_that_ignores_connections_is_not_frozen() {
-        let socket = tokio::net::TcpSocket::new_v4().unwrap();
-        socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
-        let listener = socket.listen(0).unwrap();
-        let address = listener.local_addr().unwrap();
-        let _queued = std::net::TcpStream::connect(address).unwrap();
-        assert_eq!(Endpoint::new(&address.to_string()).probe().await, PortState::Unreachable);
-    }
-
-    #[cfg(feature = "simulation")]
     #[tokio::test(start_paused = true)]
     async fn simulated_keeps_the_address_until_a_lookup_returns_another() {
         let endpoint = Endpoint::new("n1:1");

@@ -5,6 +5,8 @@
 
 use std::io;
 
+use hearthdb_model::keys::{JOB_RECORD_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WORKER_PREFIX};
+
 use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::{EventCursor, read_change, read_event};
 use crate::mvcc::replica::fetch_changes;
@@ -20,11 +22,11 @@ pub const REVERT_KEY: &str = "hearth/revert";
 /// The prefixes of the keys that Hearth maintains for an application. Its own code changes them along
 /// with rows, but they are no part of the rows' consistency.
 const BOOKKEEPING_PREFIXES: [&str; 6] = [
-    "hearth/jobs/",
-    "hearth/queues/",
+    JOB_RECORD_PREFIX,
+    QUEUE_PREFIX,
     "hearth/releases",
-    "hearth/schedules/",
-    "hearth/workers/",
+    SCHEDULE_PREFIX,
+    WORKER_PREFIX,
     REVERT_KEY,
 ];
 /// Number of changes after which a scan ends with the current revision. They take about 0.2 s.

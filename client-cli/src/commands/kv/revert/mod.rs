@@ -17,7 +17,7 @@ use std::time::Duration;
 use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
-use hearthdb_store::queue::layout;
+use hearthdb_model::keys::{QUEUE_PREFIX, SCHEDULE_PREFIX};
 
 use self::plan::{Header, Plan, Record, Request, Scope};
 use super::moment::{Moment, find_clock_problem};
@@ -155,7 +155,7 @@ impl Revert {
     fn scope(&self) -> Result<Scope, Failure> {
         // An earlier cursor would repeat a slot of its schedule.
         let is_job = |key: &&String| {
-            [layout::PREFIX, layout::SCHEDULE_PREFIX].iter().any(|prefix| key.starts_with(prefix))
+            [QUEUE_PREFIX, SCHEDULE_PREFIX].iter().any(|prefix| key.starts_with(prefix))
         };
         if let Some(key) = self.prefixes.iter().find(is_job) {
             let reason = format!("{key:?} belongs to the queues, which cannot be reverted");

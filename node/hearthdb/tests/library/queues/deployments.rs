@@ -57,10 +57,8 @@ async fn a_queue_moves_to_a_node_that_was_restarted() {
                 let holder = worker_node(&cluster).await;
                 assert!(node == first || replaced.contains(&holder), "{holder} {replaced:?}");
             }
-            let sessions = async || {
-                api(&cluster, 0).get_json("v1/sessions").await.unwrap()["items"][2].is_object()
-            };
-            wait_until("the node competes for the queue", sessions).await;
+            // The node competes for the queue just after it is ready.
+            cluster.store(node).get(ROWS.key("none")).await.unwrap();
         }
     }
     assert!(attempts.0.is_empty());
@@ -76,11 +74,11 @@ async fn stopping_the_whole_cluster_uses_no_attempt() {
     let _cancelled = attempts.expect(0, 1).await;
     let holder = worker_node(&cluster).await;
     let others = [(holder + 1) % 3, (holder + 2) % 3];
-    // The holder is last, so it can record nothing. It does not come back either.
+    // The holder is last, so it can record nothing.
     for node in [others[0], others[1], holder] {
         cluster.stop(node).await.unwrap();
     }
-    for node in others {
+    for node in [holder, others[0]] {
         cluster.restart(node).await.unwrap();
     }
     attempts.expect(0, 1).await;

@@ -2,6 +2,7 @@
 
 mod deployments;
 mod faults;
+mod interruptions;
 mod keys;
 mod schedules;
 
@@ -11,7 +12,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{App, BoxError, Code, Error, Id, Job, Key, Queue, Result, Store, Table};
-use hearthdb_store::queue::layout::{JobLocation, JobState, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
+use hearthdb_model::keys::QUEUES_PAUSED_KEY;
+use hearthdb_store::queue::layout::{JobLocation, JobState};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backends::{assert_fails, remote, write};
@@ -45,21 +47,24 @@ impl Attempts {
 }
 
 fn controlled(queue: Queue<u64>, concurrency: usize) -> (impl Fn() -> App + Send + Sync, Attempts) {
-    controlled_as("test", queue, concurrency)
+    controlled_all("test", &[queue], concurrency)
 }
 
-fn controlled_as(
+fn controlled_all(
     name: &'static str,
-    queue: Queue<u64>,
+    queues: &[Queue<u64>],
     concurrency: usize,
-) -> (impl Fn() -> App + Send + Sync, Attempts) {
+) -> (impl Fn() -> App + Send + Sync + use<>, Attempts) {
     let (sender, attempts) = mpsc::unbounded_channel();
     let handler = move |job, payload| {
         let (result, received) = oneshot::channel();
         drop(sender.send(Attempt { job, payload, result }));
         async { received.await.unwrap_or(Ok(())) }
     };
-    (move || App::new(name, "0").worker(queue, concurrency, handler.clone()), Attempts(attempts))
+    let queues = queues.to_vec();
+    let add_worker =
+        move |app: App, queue: &Queue<u64>| app.worker(*queue, concurrency, handler.clone());
+    (move || queues.iter().fold(App::new(name, "0"), &add_worker), Attempts(attempts))
 }
 
 async fn commit(job: Job, payload: u64) -> Result<()> {
@@ -265,16 +270,10 @@ async fn a_job_commits_once_although_its_nodes_pause_and_crash() {
     let paused = [attempts.next().await, attempts.next().await];
     let node = worker_node(&cluster).await;
     cluster.pause(node);
-    let other = cluster.store((node + 1) % 3);
-    let is_found_frozen = async || {
-        let record = other.get(Key::<serde_json::Value>::new("hearth/jobs/hearth/queues/q")).await;
-        record.unwrap().unwrap().value["frozen_at_ms"].is_u64()
-    };
-    wait_until("the queue waits for the paused node", is_found_frozen).await;
+    wait_for_rows(&cluster.store((node + 1) % 3), "retrying/", 2).await;
     assert!(attempts.0.is_empty());
-    cluster.advance_clock(Duration::from_secs(120)).await.unwrap();
-    let (survivor, _crashing) = (attempts.next().await, attempts.next().await);
     cluster.resume(node);
+    let (survivor, _crashing) = (attempts.next().await, attempts.next().await);
     for Attempt { job, payload, .. } in paused {
         assert_eq!(commit(job, payload).await.unwrap_err().code(), Code::LockLost);
     }
@@ -288,25 +287,8 @@ async fn a_job_commits_once_although_its_nodes_pause_and_crash() {
     cluster.restart(node).await.unwrap();
     let (last, store) = (attempts.expect(2, 1).await, cluster.store((node + 1) % 3));
     commit(last.job, 2).await.unwrap();
-    assert!(errors(&store, 1).await[0].contains("crashed"));
+    assert!(errors(&store, 1).await[0].contains("its node died"));
     assert_eq!((commits(&store).await, store.list(ROWS).count().await.unwrap()), (vec![1, 1], 1));
-}
-
-#[tokio::test]
-#[ignore = "slow: waits for a crash to be noticed"]
-async fn a_repeated_attempt_backs_off_after_a_crash_but_not_after_a_shutdown() {
-    let (app, mut attempts) = controlled(JOBS.attempts(9).backoff(HOUR), 1);
-    let mut cluster = start(1, app, &["--shutdown-timeout=8s"]).await;
-    let put = format!("PUT /v1/kv/{ROWS}waiting/{:020}/{}", 0, Id::new());
-    api(&cluster, 0).request_ok(&put, r#"{"attempts":2,"payload":0}"#).await.unwrap();
-    let _cancelled = attempts.expect(0, 3).await;
-    cluster.stop(0).await.unwrap();
-    cluster.restart(0).await.unwrap();
-    let _crashing = attempts.expect(0, 3).await;
-    cluster.kill(0);
-    cluster.restart(0).await.unwrap();
-    wait_for_rows(&cluster.store(0), "retrying/", 1).await;
-    assert!(attempts.0.is_empty());
 }
 
 #[tokio::test]
@@ -340,8 +322,6 @@ async fn a_job_for_a_time_starts_by_the_wall_clock() {
 
 #[tokio::test]
 async fn a_paused_queue_starts_no_job() {
-    assert_eq!(QUEUES_PAUSED_KEY, hearthdb_raft::QUEUES_PAUSED_KEY);
-    assert_eq!(SCHEDULE_PREFIX, hearthdb_raft::SCHEDULE_PREFIX);
     let (app, mut attempts) = controlled(JOBS, 2);
     let cluster = start(1, app, &[]).await;
     let store = cluster.store(0);
@@ -386,7 +366,7 @@ async fn an_operator_can_retry_and_delete_jobs_in_any_state() {
 
 #[tokio::test]
 async fn until_an_upgrade_is_committed_jobs_stay_where_the_previous_release_finds_them() {
-    let (app, mut attempts) = controlled_as("hearthd", JOBS.backoff(HOUR), 1);
+    let (app, mut attempts) = controlled_all("hearthd", &[JOBS.backoff(HOUR)], 1);
     let (_directory, node) = start_after("0.5.0", app()).await;
     node.ready().await.unwrap();
     let store = node.store();

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use hearth::{App, Key, Schedule};
+use hearth::testing::Cluster;
+use hearth::{App, Job, Key, Schedule};
 use serde_json::{Value, json};
 
-use super::{HOUR, JOBS, controlled, wait_for_rows};
-use crate::{empty_app, start, wait_until};
+use super::{HOUR, JOBS, commit, commits, controlled};
+use crate::{api, empty_app, start, wait_until};
 
 const CURSOR: Key<Value> = Key::new("hearth/schedules/s");
 const SECOND: Duration = Duration::from_secs(1);
@@ -35,31 +36,112 @@ async fn each_slot_has_one_job_although_the_previous_failed() {
     }
 }
 
+/// A release with a daily schedule, whose slot is `hours` after `start`. Its payload is `hours`.
+fn daily(start: SystemTime, hours: u64) -> impl Fn() -> App + Send + Sync + Clone {
+    let slot_s = start.duration_since(UNIX_EPOCH).unwrap().as_secs() + hours * 3600;
+    let expression = format!("{} {} * * *", slot_s / 60 % 60, slot_s / 3600 % 24);
+    let record = async |job: Job, hours: u64| commit(job, hours).await;
+    move || {
+        let schedule = Schedule::cron(&expression, "UTC");
+        empty_app().worker(JOBS, 1, record).schedule("s", schedule, JOBS, &hours)
+    }
+}
+
+async fn cursor(cluster: &Cluster) -> Value {
+    cluster.store(0).get(CURSOR).await.unwrap().map(|entry| entry.value).unwrap_or_default()
+}
+
+async fn wait_for_new_definition(cluster: &Cluster, before: &Value) {
+    let has_changed = async || cursor(cluster).await["definition"] != before["definition"];
+    wait_until("the definition is in effect", has_changed).await;
+}
+
+/// Skips `hours`, and expects the numbers of all jobs so far, by their payloads.
+async fn advance(cluster: &Cluster, hours: u32, expected: &[i64]) {
+    cluster.advance_clock(hours * HOUR).await.unwrap();
+    let store = cluster.store(0);
+    let total = expected.iter().sum::<i64>();
+    wait_until("the jobs have run", async || commits(&store).await.iter().sum::<i64>() >= total)
+        .await;
+    // A wrong job would follow at once.
+    tokio::time::sleep(SECOND / 4).await;
+    assert_eq!(commits(&store).await, expected);
+}
+
 #[tokio::test]
-async fn missed_slots_give_one_job_and_a_removed_schedule_none() {
-    let (app, mut attempts) = controlled(JOBS, 4);
-    let yearly = Schedule::cron("0 0 1 1 *", "Europe/Berlin");
-    let app = std::sync::Arc::new(app);
-    let scheduled = {
-        let app = app.clone();
-        move || app().schedule("s", yearly.clone(), JOBS, &7)
-    };
-    let mut cluster = start(1, scheduled, &[]).await;
-    let has_cursor = async || cluster.store(0).get(CURSOR).await.unwrap().is_some();
-    wait_until("the schedule has begun", has_cursor).await;
-    assert!(attempts.0.is_empty());
+async fn a_changed_schedule_begins_with_its_next_slot_also_beside_the_previous_release() {
+    let now = SystemTime::now();
+    let (old, new) = (daily(now, 2), daily(now, 4));
+    let mut cluster = start(3, old.clone(), &[]).await;
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    advance(&cluster, 12, &[1]).await;
 
-    cluster.store(0).put(CURSOR, &json!({"slot_ms": 0})).await.unwrap();
-    cluster.restart(0).await.unwrap();
-    let slot = attempts.expect(7, 1).await.job.scheduled_at().unwrap();
-    assert!(slot.elapsed().unwrap() < 367 * 24 * HOUR);
-    wait_for_rows(&cluster.store(0), "", 0).await;
+    let before = cursor(&cluster).await;
+    cluster.upgrade_node(1, new).await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
+    cluster.restart(2).await.unwrap();
+    advance(&cluster, 15, &[1]).await;
+    advance(&cluster, 9, &[1, 1]).await;
 
-    cluster.upgrade(move || app()).await.unwrap();
-    cluster.store(0).put(CURSOR, &json!({"slot_ms": 0})).await.unwrap();
+    // A rollback is a change too.
+    let before = cursor(&cluster).await;
+    cluster.upgrade_node(1, old).await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
+    advance(&cluster, 1, &[1, 1]).await;
+    advance(&cluster, 24, &[2, 1]).await;
+}
+
+#[tokio::test]
+async fn the_previous_release_continues_if_the_only_node_of_the_next_is_gone() {
+    let now = SystemTime::now();
+    let mut cluster = start(3, daily(now, 4), &[]).await;
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    let before = cursor(&cluster).await;
+    cluster.upgrade_node(1, daily(now, 2)).await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
+    advance(&cluster, 12, &[1]).await;
+    cluster.stop(1).await.unwrap();
+    advance(&cluster, 1, &[1]).await;
+    advance(&cluster, 24, &[1, 1]).await;
+}
+
+#[tokio::test]
+async fn a_downtime_gives_one_job_and_a_removal_none() {
+    let app = daily(SystemTime::now(), 2);
+    let mut cluster = start(1, app.clone(), &[]).await;
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    cluster.stop(0).await.unwrap();
+    cluster.advance_clock(72 * HOUR).await.unwrap();
     cluster.restart(0).await.unwrap();
-    super::enqueue(&cluster.store(0), 0..1).await;
-    attempts.expect(0, 1).await;
+    advance(&cluster, 0, &[1]).await;
+
+    let before = cursor(&cluster).await;
+    cluster.upgrade(empty_app).await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
+    advance(&cluster, 72, &[1]).await;
+    cluster.upgrade(app).await.unwrap();
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    advance(&cluster, 0, &[1]).await;
+}
+
+#[tokio::test]
+async fn the_status_shows_the_slots_and_a_cursor_in_the_future() {
+    let mut cluster = start(1, daily(SystemTime::now(), 2), &[]).await;
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    advance(&cluster, 3, &[1]).await;
+    let metrics = api(&cluster, 0);
+    let last_s = cursor(&cluster).await["slot_ms"].as_u64().unwrap() / 1000;
+    metrics.wait_metric("hearth_schedule_last_slot_timestamp_seconds", |s| s == last_s).await;
+    let next_s = last_s + 86_400;
+    metrics.wait_metric("hearth_schedule_next_slot_timestamp_seconds", |s| s == next_s).await;
+    let status = metrics.get_json("v1/cluster").await.unwrap();
+    assert_eq!(status["schedules"][0]["next_slot_ms"], next_s * 1000);
+
+    // Release 0.6.0 wrote this under a clock that was a year ahead.
+    let slot_ms = (last_s + 365 * 86_400) * 1000;
+    cluster.store(0).put(CURSOR, &json!({"slot_ms": slot_ms})).await.unwrap();
+    cluster.restart(0).await.unwrap();
+    api(&cluster, 0).wait_metric("hearth_schedule_ahead_seconds", |s| s > 364 * 86_400).await;
 }
 
 #[tokio::test]

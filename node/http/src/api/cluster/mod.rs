@@ -108,6 +108,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         history: Some(history::status(store, &store.unchecked_view())),
         singletons: node.jobs.singletons(store),
         queues: node.jobs.queues(store),
+        schedules: node.jobs.schedules.lock().clone(),
         unready_indexes: Vec::new(),
         table_scans: Vec::new(),
         stale_release_nodes: Vec::new(),

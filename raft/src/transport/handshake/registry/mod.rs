@@ -42,7 +42,7 @@
 //! name. That rejection has no other use at the admission stage. The process records it and exits;
 //! see [`crate::store::repair::refusal`].
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -110,8 +110,6 @@ pub(crate) struct PeerRegistry {
     regressed_processes: Mutex<HashMap<u64, ProcessV1>>,
     /// The reason why a member has refused this process for good, if any.
     refusal: watch::Sender<Option<Refusal>>,
-    /// The members that have closed or refused a connection since their last handshake.
-    disconnected: Mutex<BTreeSet<u64>>,
     /// The last call from a cluster that this process does not belong to.
     pub(crate) foreign_call: watch::Sender<Option<ForeignCall>>,
     /// For each member that could not be reached, an address at which another cluster responded.
@@ -209,7 +207,6 @@ impl PeerRegistry {
         admission?;
         if let Some(remote) = &connection.node_info {
             self.set_process(handshake.to, remote.process);
-            self.disconnected.lock().remove(&handshake.to);
             self.record_advertised_addresses(handshake.to, remote);
         }
         Ok(connection)
@@ -256,13 +253,6 @@ impl PeerRegistry {
         }
         if let Some(error) = errors.iter().find(|error| error.is_cluster_mismatch()) {
             self.foreign_addresses.lock().insert(handshake.to, error.address().to_owned());
-        }
-        let is_refused = |error: &ConnectError| {
-            matches!(error, ConnectError::Io { source, .. }
-                if source.kind() == io::ErrorKind::ConnectionRefused)
-        };
-        if errors.iter().all(is_refused) {
-            self.record_disconnect(handshake.to);
         }
         // Report the error for the listed address, which is the one that operators see.
         let listed_position = errors.iter().position(|error| error.address() == address);
@@ -367,23 +357,6 @@ impl PeerRegistry {
             // This cannot fail, because `self` owns the sender.
             drop(refusals.changed().await);
         }
-    }
-
-    /// Records that member `id` has closed or refused a connection from this node.
-    pub(crate) fn record_disconnect(&self, id: u64) {
-        self.disconnected.lock().insert(id);
-    }
-
-    /// See [`RaftStore::peer_incarnations`](crate::RaftStore::peer_incarnations).
-    pub(crate) fn incarnations(&self) -> BTreeMap<u64, Option<u64>> {
-        let processes = self.processes.lock();
-        let known = processes.iter().filter_map(|(id, it)| Some((*id, (*it.borrow())?)));
-        let mut all = BTreeMap::from_iter(known.map(|(id, it)| (id, Some(it.incarnation))));
-        drop(processes);
-        for id in self.disconnected.lock().iter() {
-            all.entry(*id).and_modify(|incarnation| *incarnation = None);
-        }
-        all
     }
 
     /// Returns the names of the members whose latest response rejected this node as a non-member.
@@ -520,7 +493,6 @@ impl PeerRegistry {
             }
             self.set_process(id, process);
         }
-        self.disconnected.lock().remove(&id);
         self.record_advertised_addresses(id, node_info);
         let permit = self.with_process_watch(id, |known| {
             (known.receiver_count() < CONNECTIONS_PER_MEMBER_MAX)

@@ -8,6 +8,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearthdb_model::keys::{JOB_RECORD_PREFIX, QUEUE_PREFIX};
+
 use crate::command::context::WriteContext;
 use crate::command::key::Key;
 use crate::command::level::{LEVEL_10, LEVEL_11};
@@ -18,16 +20,7 @@ use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
 use crate::state::locks::{LockEntry, lock_entry_key};
 
-/// The prefix of the rows and the locks of queues. The last segment of a row's key is its job's ID.
-pub const QUEUE_PREFIX: &str = "hearth/queues/";
-/// The prefix of the cursors of schedules.
-pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
-/// While this key exists, all queues are paused.
-pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
-/// The prefix of the record that the holder of a job's lock keeps about its crashes. The name of the
-/// lock follows.
-pub const JOB_RECORD_PREFIX: &str = "hearth/jobs/";
-/// Maximum size of such a record in [`Bookkeeping`].
+/// Maximum size of a record under [`JOB_RECORD_PREFIX`] in [`Bookkeeping`].
 const JOB_RECORD_BYTES_MAX: usize = 16 << 10;
 /// Number of sessions beyond [`SESSIONS_MAX`] that only jobs can open. A node needs one per job.
 const RESERVED_SESSIONS: u64 = 10_000;

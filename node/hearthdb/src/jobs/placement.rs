@@ -6,11 +6,14 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use hearthdb_raft::{QUEUE_PREFIX, RaftStore};
+use hearthdb_raft::{KeyRange, RaftStore, WatchOutcome, lock_prefix};
+use hearthdb_server::request::application_health::ApplicationState;
 use hearthdb_server::request::jobs::holder;
-use hearthdb_server::request::node_state::NodeState;
+use tokio::time::sleep;
 
-use crate::watchdog::{MemberHealth, query_members};
+use crate::jobs::JobHost;
+use crate::jobs::members::{MemberHealth, is_learner, query_members};
+use crate::jobs::tenure::JobRecord;
 
 /// Enough for a node to query the members, of which one may be down, and to take the lock.
 const TURN: Duration = Duration::from_secs(2);
@@ -18,23 +21,67 @@ const TURN: Duration = Duration::from_secs(2);
 /// A job of the same kind as the one to place, and the node that runs it.
 type Assignment<'a> = (&'a str, Option<String>);
 
-/// Returns how long this node leaves `lock` to the others. `previous` is the first session of the
-/// process that held it last.
-pub(super) async fn delay(
-    node: &NodeState,
-    raft: &RaftStore,
+/// Waits until `lock` is free, and the nodes that are ahead of this one have not taken it.
+pub(super) async fn wait_for_turn(
+    host: &JobHost,
     lock: &str,
-    previous: Option<u64>,
-) -> Duration {
-    let members = query_members(raft).await;
-    let view = raft.unchecked_view();
-    let is_queue = |lock: &str| lock.starts_with(QUEUE_PREFIX);
-    let jobs = node.jobs.declared_locks().filter(|other| is_queue(other) == is_queue(lock));
-    let mut jobs = Vec::from_iter(jobs.map(|other| (other, holder(&view, other))));
+    spread: &[String],
+) -> anyhow::Result<()> {
+    let JobHost { node, raft, .. } = host;
+    let has_holder = || raft.unchecked_view().job_holding(lock).is_some();
+    loop {
+        node.application_health.wait_for(ApplicationState::Running).await;
+        wait_until(raft, lock, || !has_holder()).await?;
+        tokio::select! {
+            biased;
+            () = host.wait_until_blocked() => {}
+            taken = wait_until(raft, lock, has_holder) => taken?,
+            waited = wait_for_others(host, lock, spread) => return waited,
+        }
+    }
+}
+
+/// Waits until this node is a voter, and a learner could take `lock`.
+pub(super) async fn wait_for_learner(raft: &RaftStore, lock: &str) {
+    loop {
+        sleep(TURN).await;
+        let has_learners = raft.local_members().iter().any(|(_, _, is_voter)| !is_voter);
+        if has_learners && !is_learner(raft) {
+            let mut members = query_members(raft).await;
+            members.retain(|member| member.report.as_ref().is_some_and(|own| own.is_learner));
+            if !rank(&members, &[], lock, None).is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+/// Checks a condition after each change of `lock`, until it holds.
+async fn wait_until(raft: &RaftStore, lock: &str, holds: impl Fn() -> bool) -> anyhow::Result<()> {
+    loop {
+        let mut entries = raft.watch(KeyRange::prefix(lock_prefix(lock)), None).await?;
+        if holds() {
+            return Ok(());
+        }
+        if entries.changed().await == WatchOutcome::Stopped {
+            return std::future::pending().await;
+        }
+    }
+}
+
+async fn wait_for_others(host: &JobHost, lock: &str, spread: &[String]) -> anyhow::Result<()> {
+    let previous = JobRecord::read(&host.store(None), lock).await?.holder_started_ms;
+    let members = query_members(&host.raft).await;
+    let holder_of = |other| holder(&host.raft.unchecked_view(), other);
+    let mut jobs = Vec::from_iter(spread.iter().map(|other| (other.as_str(), holder_of(other))));
     jobs.sort();
     let ranking = rank_after_other_jobs(&members, jobs, lock, previous);
-    let ahead = ranking.iter().take_while(|name| **name != node.name).count();
-    TURN.saturating_mul(ahead.try_into().unwrap_or(u32::MAX))
+    let ahead = ranking.iter().take_while(|name| **name != host.node.name).count();
+    sleep(TURN.saturating_mul(ahead.try_into().unwrap_or(u32::MAX))).await;
+    if host.node.is_stopping() {
+        return std::future::pending().await;
+    }
+    Ok(())
 }
 
 /// A node that stops frees all of its jobs at once. They are placed in order, so that they spread.
@@ -55,7 +102,8 @@ fn rank_after_other_jobs<'a>(
     rank(members, &jobs, lock, previous)
 }
 
-/// Returns the names of the members that can run the job, best first.
+/// Returns the names of the members that can run the job, best first. `previous` is the start of the
+/// process that held it last.
 fn rank<'a>(
     members: &'a [MemberHealth],
     jobs: &[Assignment<'_>],
@@ -64,20 +112,20 @@ fn rank<'a>(
 ) -> Vec<&'a str> {
     let candidates = members.iter().filter_map(|member| {
         let report = member.report.as_ref()?;
-        let first_session = report.first_session?;
+        let started_ms = report.started_ms?;
         let can_run = member.is_ready && !report.is_blocked;
         if !can_run || !report.job_locks.iter().any(|declared| declared == lock) {
             return None;
         }
         // During a deployment, a node that started earlier is yet to be stopped.
-        let started_earlier = Some(first_session) <= previous;
+        let started_earlier = Some(started_ms) <= previous;
         let load = jobs.iter().filter(|(_, node)| node.as_ref() == Some(&member.name)).count();
         let order = (
-            !member.is_voter,
-            report.has_just_crashed,
+            !report.is_learner,
+            report.started_after_crash,
             started_earlier,
             load,
-            Reverse(first_session),
+            Reverse(started_ms),
         );
         Some((order, member.name.as_str()))
     });
@@ -89,17 +137,17 @@ fn rank<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::watchdog::HealthReport;
+    use crate::jobs::members::HealthReport;
 
     /// The nodes n1, n2 and n3, which started in that order.
     fn members() -> [MemberHealth; 3] {
         [1, 2, 3].map(|id| MemberHealth {
-            id,
             name: format!("n{id}"),
+            is_this_node: false,
             is_voter: true,
             is_ready: true,
             report: Some(HealthReport {
-                first_session: Some(10 * id),
+                started_ms: Some(10 * id),
                 job_locks: vec!["a".to_owned(), "b".to_owned()],
                 ..<_>::default()
             }),
@@ -130,11 +178,11 @@ mod tests {
     }
 
     #[test]
-    fn avoids_unfit_nodes() {
+    fn prefers_learners_and_avoids_unfit_nodes() {
         type Change = fn(&mut MemberHealth);
         let cases: [(Change, &str); 6] = [
-            (|member| member.is_voter = false, "n2 n1 n3"),
-            (|member| member.report.as_mut().unwrap().has_just_crashed = true, "n2 n1 n3"),
+            (|member| member.report.as_mut().unwrap().is_learner = true, "n3 n2 n1"),
+            (|member| member.report.as_mut().unwrap().started_after_crash = true, "n2 n1 n3"),
             (|member| member.is_ready = false, "n2 n1"),
             (|member| member.report = None, "n2 n1"),
             (|member| member.report.as_mut().unwrap().is_blocked = true, "n2 n1"),
@@ -143,7 +191,10 @@ mod tests {
         for (case, (change, expected)) in cases.into_iter().enumerate() {
             let mut members = members();
             change(&mut members[2]);
-            assert_eq!(rank(&members, &[], "a", Some(25)).join(" "), expected, "case {case}");
+            let previous = if case == 0 { 35 } else { 25 };
+            let jobs = [("b", Some("n3".to_owned()))];
+            let ranking = rank(&members, &jobs, "a", Some(previous));
+            assert_eq!(ranking.join(" "), expected, "case {case}");
         }
     }
 }

@@ -4,28 +4,32 @@
 //! be stale, because a batch reads each row again. A batch that fails, even with an unknown outcome,
 //! therefore needs no recovery.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::iter::successors;
-use std::sync::{Arc, Once, Weak};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use axum::BoxError;
 use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
-use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::request::application_health::Progress;
+use hearthdb_server::request::jobs::state_range;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys};
 use hearthdb_store::{Code, Error, Id, Result, Store};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
 
-use crate::leader_clock::LeaderClock;
-use crate::singleton::{Interruption, JobStart, PollTracker, worker_lock, worker_lock_prefix};
-use crate::worker::Worker;
-use crate::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
-use crate::worker::job::Job;
-use crate::worker::plan::{POLL_INTERVAL, Planner, WAIT_MAX};
+use crate::jobs::leader_clock::LeaderClock;
+use crate::jobs::members::can_spare_this_node;
+use crate::jobs::tenure::{Holder, Tenure};
+use crate::jobs::worker::Worker;
+use crate::jobs::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
+use crate::jobs::worker::job::Job;
+use crate::jobs::worker::plan::{Planner, WAIT_MAX};
+use crate::jobs::worker::turn::Turn;
+use crate::jobs::{JobHost, POLL_INTERVAL, SPARE_WAIT_MS_MAX, StopSignal, watchdog};
 
 /// The delay after a failed batch. It doubles while batches keep failing.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(25);
@@ -33,7 +37,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// A running handler.
 struct Attempt {
-    job: Id,
+    /// The location from which the job was claimed.
+    job: JobLocation,
+    /// Set if the job was interrupted.
+    _turn: Option<Turn>,
     started: Instant,
     /// The cluster clock at `started`.
     started_ms: u64,
@@ -49,83 +56,92 @@ impl Attempt {
 }
 
 /// Dropping the dispatcher cancels its handlers.
-pub(super) struct Dispatcher<'a> {
-    worker: &'a Worker,
+pub(super) struct Dispatcher {
+    worker: Arc<Worker>,
     queue: QueueOptions,
-    raft: &'a RaftStore,
-    node: Weak<NodeState>,
+    raft: Arc<RaftStore>,
     /// Fenced by the worker's own lock.
     store: Store,
     session: u64,
-    interruption: Interruption,
-    hand_over: Arc<Notify>,
+    previous: Option<Holder>,
+    stop: StopSignal,
+    turn: watch::Receiver<Option<Turn>>,
+    progress: Progress,
     leader_clock: LeaderClock,
-    tracker: PollTracker,
     tasks: JoinSet<Result<(), String>>,
     running: HashMap<task::Id, Attempt>,
     /// The results that are not recorded yet. They precede all claims, which bounds their number.
     ended: Vec<Step>,
+    /// The workers that the claimed rows without a task name, by the job and the row's revision.
+    claimants: HashMap<(Id, u64), Option<u64>>,
+    /// Until this time on the cluster clock, jobs start only if this node is spare.
+    spare_wait_end_ms: u64,
     retry_delay: Duration,
     invalid_key_warning: Once,
 }
 
-impl<'a> Dispatcher<'a> {
+impl Dispatcher {
     pub(super) fn new(
-        worker: &'a Worker,
-        raft: &'a RaftStore,
-        node: Weak<NodeState>,
-        start: JobStart,
+        worker: Arc<Worker>,
+        host: &JobHost,
+        tenure: &Tenure,
+        store: Store,
+        turn: watch::Receiver<Option<Turn>>,
     ) -> Self {
-        let JobStart { store, session, interruption, hand_over, tracker } = start;
         Self {
-            worker,
             queue: worker.declaration.queue,
-            raft,
-            node,
+            worker,
+            raft: Arc::clone(&host.raft),
             store,
-            session,
-            interruption,
-            hand_over,
+            session: tenure.session.id,
+            previous: tenure.previous.clone(),
+            stop: host.stop.clone(),
+            turn,
+            progress: host.node.application_health.progress.clone(),
             leader_clock: LeaderClock::default(),
-            tracker,
             tasks: JoinSet::new(),
             running: HashMap::new(),
             ended: Vec::new(),
+            claimants: HashMap::new(),
+            spare_wait_end_ms: 0,
             retry_delay: RETRY_DELAY_MIN,
             invalid_key_warning: Once::new(),
         }
     }
 
-    /// Runs jobs until `stopped` becomes true. Fails if another node must take over.
-    pub(super) async fn run(mut self, mut stopped: watch::Receiver<bool>) -> Result<()> {
-        while !*stopped.borrow() {
+    /// Starts jobs until the queue is `handed_over`, and then lets them end. Fails if another node must
+    /// take over.
+    pub(super) async fn run(mut self, mut handed_over: watch::Receiver<bool>) -> Result<()> {
+        while !*handed_over.borrow() && !self.stop.is_set() {
             let shift_ms = self.raft.clock_shift().as_ms();
             let wall_ms = self.wall_ms().await.map(|wall_ms| wall_ms + shift_ms);
             self.collect_results();
             let (view, _) = self.raft.local_view().map_err(cannot_read)?;
             let revision = view.revision();
-            let (claims, wait) = self.plan(&view, wall_ms);
+            let turn = self.turn.borrow().clone();
+            let (planned, wait) = self.plan(&view, wall_ms, turn.is_some()).await;
             drop(view);
-            let steps = [self.ended.clone(), claims].concat();
+            let steps = [self.ended.clone(), planned].concat();
             if !steps.is_empty() {
-                self.commit(&steps).await?;
+                self.commit(&steps, turn).await?;
                 continue;
             }
-            let changed = timeout(wait, changed_since(self.raft, self.queue.name, revision));
+            drop(turn);
+            let raft = Arc::clone(&self.raft);
+            let changed = timeout(wait, changed_since(&raft, self.queue.name, revision));
             tokio::select! {
                 biased;
-                Ok(()) = stopped.changed() => break,
+                Ok(()) = handed_over.changed() => break,
                 Some(result) = self.tasks.join_next_with_id() => self.end(result),
                 _ = changed, if self.free_slots() > 0 => {}
-                () = self.raft.clock_shift().wait_until_above(shift_ms) => {}
+                () = raft.clock_shift().wait_until_above(shift_ms) => {}
             }
         }
-        // A worker of the previous release would run the claimed jobs again at once.
-        if !self.tasks.is_empty() && self.is_extended() {
-            self.hand_over.notify_one();
-        }
-        if let Ok(drained) = timeout(self.worker.drain_timeout(), self.drain()).await {
-            return drained;
+        let stop = self.stop.clone();
+        let drain_timeout = self.worker.drain_timeout();
+        tokio::select! {
+            drained = self.drain() => return drained,
+            () = async { stop.wait().await; sleep(drain_timeout).await } => {}
         }
         self.tasks.abort_all();
         self.drain().await
@@ -136,7 +152,7 @@ impl<'a> Dispatcher<'a> {
         loop {
             self.collect_results();
             if !self.ended.is_empty() {
-                self.commit(&self.ended.clone()).await?;
+                self.commit(&self.ended.clone(), None).await?;
             } else if let Some(result) = self.tasks.join_next_with_id().await {
                 self.end(result);
             } else {
@@ -149,55 +165,110 @@ impl<'a> Dispatcher<'a> {
         self.worker.declaration.concurrency - self.tasks.len()
     }
 
-    fn is_extended(&self) -> bool {
-        self.raft.unchecked_view().feature_level() >= EXTENDED_LEVEL
-    }
-
     /// Reads the leader's wall clock, if a job waits for it.
     async fn wall_ms(&mut self) -> Option<u64> {
-        let scheduled = QueueKeys(self.queue.name).state_prefix(JobState::Scheduled);
-        let is_needed = self.raft.unchecked_view().scan_prefix(scheduled).next().is_some();
-        if is_needed { self.leader_clock.now_ms(self.raft).await } else { None }
+        let scheduled = state_range(QueueKeys(self.queue.name), JobState::Scheduled);
+        let is_needed = self.raft.unchecked_view().range(&scheduled).next().is_some();
+        if is_needed { self.leader_clock.now_ms(&self.raft).await } else { None }
     }
 
-    /// Returns the next claims and, if there are none, the time until there may be one.
-    fn plan(&self, view: &State, wall_ms: Option<u64>) -> (Vec<Step>, Duration) {
+    /// Returns the next steps and, if there are none, the time until there may be one.
+    async fn plan(
+        &mut self,
+        view: &State,
+        wall_ms: Option<u64>,
+        has_turn: bool,
+    ) -> (Vec<Step>, Duration) {
         if self.free_slots() == 0 {
             return (Vec::new(), WAIT_MAX);
         }
-        let keys = QueueKeys(self.queue.name);
-        if self.node.upgrade().is_some_and(|node| node.jobs.has_suspect()) {
-            return (Vec::new(), POLL_INTERVAL);
+        let running = self.running.values().map(|attempt| attempt.job.id);
+        let mut taken = HashSet::from_iter(running.chain(self.ended.iter().map(|(job, _)| job.id)));
+        let own_jobs = taken.len();
+        let mut steps = self.find_orphans(view, &mut taken).await;
+        if self.raft.now_ms() < self.spare_wait_end_ms {
+            if !steps.is_empty() || !can_spare_this_node(&self.raft).await {
+                return (steps, POLL_INTERVAL);
+            }
+            self.spare_wait_end_ms = 0;
         }
-        let own_lock = worker_lock(self.queue.name, self.session);
-        let has_predecessor = view
-            .lock_names(&worker_lock_prefix(self.queue.name), None)
-            .any(|lock| lock != own_lock && view.job_holding(lock).is_some());
+        let jobs_elsewhere = taken.len() - own_jobs - steps.len();
+        let interruptions = self.running.values().map(|attempt| attempt.job.interruptions());
         let planner = Planner {
             view,
-            keys,
+            keys: QueueKeys(self.queue.name),
             now_ms: self.raft.now_ms(),
             wall_ms,
-            has_predecessor,
+            turn: has_turn.then(|| interruptions.max().unwrap_or(0)),
             invalid_key_warning: &self.invalid_key_warning,
         };
-        let running = self.running.values().map(|attempt| attempt.job);
-        let own = running.chain(self.ended.iter().map(|(job, _)| job.id));
-        planner.claims(own, self.free_slots())
+        let (claims, wait) =
+            planner.claims(taken, self.free_slots().saturating_sub(jobs_elsewhere));
+        steps.extend(claims);
+        // The watch does not show the end of another worker's session.
+        (steps, if jobs_elsewhere > 0 { wait.min(POLL_INTERVAL) } else { wait })
+    }
+
+    /// Adds all claimed jobs to `taken`, and returns the steps for those that no worker runs.
+    async fn find_orphans(&mut self, view: &State, taken: &mut HashSet<Id>) -> Vec<Step> {
+        let keys = QueueKeys(self.queue.name);
+        let rows = view.range(&state_range(keys, JobState::Running));
+        let rows = rows.filter_map(|(key, record)| {
+            let job = keys.parse(key).filter(|job| taken.insert(job.id))?;
+            Some((job, record.revision, view.pin_record(key, record)))
+        });
+        let rows = Vec::from_iter(rows);
+        let known = std::mem::take(&mut self.claimants);
+        let mut was_shut_down = None;
+        let mut steps = Vec::new();
+        for (job, revision, record) in rows {
+            let worker = match known.get(&(job.id, revision)) {
+                Some(worker) => *worker,
+                // The batch reads the row again, and reports an error.
+                None => match self.raft.read_value(&record).await {
+                    Ok(json) => JobRow::decode(&json).ok().and_then(|row| row.worker),
+                    Err(_) => None,
+                },
+            };
+            self.claimants.insert((job.id, revision), worker);
+            let is_interrupted = match (worker, &self.previous) {
+                // Release 0.6.0 leaves the first kind. The second is a claim with an unknown outcome.
+                (None, _) => false,
+                (Some(session), _) if session == self.session => false,
+                (Some(session), _) if view.job_holding(&keys.worker_lock(session)).is_some() => {
+                    continue;
+                }
+                (Some(session), Some(previous)) if session == previous.session => {
+                    if was_shut_down.is_none() {
+                        was_shut_down = Some(previous.was_shut_down(&self.raft).await);
+                    }
+                    was_shut_down == Some(false)
+                }
+                (Some(_), _) => true,
+            };
+            if is_interrupted {
+                self.spare_wait_end_ms = self.raft.now_ms() + SPARE_WAIT_MS_MAX;
+            }
+            steps.push((job, Action::Recover { worker, is_interrupted }));
+        }
+        steps
     }
 
     /// Commits a batch of `steps`, which begin with `self.ended`, or else pauses.
-    async fn commit(&mut self, steps: &[Step]) -> Result<()> {
+    async fn commit(&mut self, steps: &[Step], turn: Option<Turn>) -> Result<()> {
         let queue = self.queue;
+        let keys = QueueKeys(queue.name);
         let write = |is_store_full| {
+            let view = self.raft.unchecked_view();
+            let first = view.range(&state_range(keys, JobState::Waiting)).next();
+            let first_due_ms = first.and_then(|(key, _)| keys.parse(key)).map(|job| job.due_ms);
             let options = BatchOptions {
                 queue,
                 session: self.session,
-                interruption: self.interruption,
                 now_ms: self.raft.now_ms(),
-                is_extended: self.is_extended(),
+                first_due_ms,
+                is_extended: view.feature_level() >= EXTENDED_LEVEL,
                 is_store_full,
-                claims_max: self.free_slots(),
             };
             self.store.transact(async move |tx| Batch::write(tx, steps, options).await)
         };
@@ -212,7 +283,13 @@ impl<'a> Dispatcher<'a> {
                 for (id, outcome, error) in batch.outcomes {
                     self.report(id, outcome, error);
                 }
-                batch.claims.into_iter().for_each(|(id, row)| self.start(id, row));
+                for (job, row) in batch.claims {
+                    self.start(
+                        job,
+                        row,
+                        turn.clone().filter(|_| job.state == JobState::Interrupted),
+                    );
+                }
             }
             Err(error) if error.code() == Code::LockLost => return Err(error),
             Err(error) => {
@@ -224,7 +301,8 @@ impl<'a> Dispatcher<'a> {
         Ok(())
     }
 
-    fn start(&mut self, id: Id, row: JobRow) {
+    fn start(&mut self, location: JobLocation, row: JobRow, turn: Option<Turn>) {
+        let id = location.id;
         let JobRow { attempts: attempt, scheduled_at_ms, payload, .. } = row;
         let QueueOptions { name: queue, timeout: time_max, .. } = self.queue;
         let job = Job { store: self.store.clone(), queue, id, attempt, scheduled_at_ms };
@@ -241,8 +319,9 @@ impl<'a> Dispatcher<'a> {
         };
         // At this level, the span's fields are on the handler's lines whatever the log level.
         let span = tracing::error_span!(target: "hearth", "job", queue, job = %id, attempt);
-        let attempt = Attempt { job: id, started: Instant::now(), started_ms: self.raft.now_ms() };
-        let task = self.tasks.spawn(self.tracker.clone().track(run.instrument(span)));
+        let started_ms = self.raft.now_ms();
+        let attempt = Attempt { job: location, _turn: turn, started: Instant::now(), started_ms };
+        let task = self.tasks.spawn(watchdog::observe(self.progress.clone(), run.instrument(span)));
         self.running.insert(task.id(), attempt);
     }
 
@@ -262,7 +341,7 @@ impl<'a> Dispatcher<'a> {
             Err(error) if error.is_cancelled() => Action::Release,
             Err(panic) => Action::Fail { error: panic.to_string(), at_ms },
         };
-        self.ended.push((JobLocation::running(attempt.job), action));
+        self.ended.push((JobLocation::running(attempt.job.id), action));
     }
 
     fn report(&self, job: Id, outcome: Outcome, error: Option<String>) {
@@ -276,7 +355,9 @@ impl<'a> Dispatcher<'a> {
             Outcome::Retried => {
                 tracing::warn!(queue, %job, error, "an attempt failed; the job will run again");
             }
-            Outcome::Interrupted => tracing::info!(queue, %job, "an interrupted job runs again"),
+            Outcome::Interrupted => {
+                tracing::warn!(queue, %job, error, "a job was interrupted; it needs a spare voter");
+            }
             Outcome::Superseded => {
                 tracing::warn!(queue, %job, error, "an attempt failed; its job was replaced or cancelled");
             }

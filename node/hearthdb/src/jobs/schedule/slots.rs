@@ -15,20 +15,23 @@ const SEARCH_MS_MIN: u64 = 60_000;
 ///
 /// A node with an invalid schedule does not start, and its error says why.
 #[derive(Debug, Clone)]
-pub struct Schedule(pub(super) Result<Slots, String>);
+pub struct Schedule {
+    /// Identifies the slots in the store and in the status, so its form is frozen.
+    pub(super) definition: String,
+    pub(super) slots: Result<Slots, String>,
+}
 
 impl Schedule {
     /// Has a slot at every multiple of `interval` since the Unix epoch. So an interval of 15 minutes is
     /// due on the hour, whenever a node has started. It must be at least one second.
     pub fn every(interval: Duration) -> Self {
-        if interval < INTERVAL_MIN {
-            return Self(Err(format!(
-                "the interval is {interval:?}. Choose one of at least {INTERVAL_MIN:?}"
-            )));
-        }
-        Self(Ok(Slots::Interval {
-            interval_ms: interval.as_millis().try_into().unwrap_or(u64::MAX),
-        }))
+        let interval_ms = interval.as_millis().try_into().unwrap_or(u64::MAX);
+        let slots = if interval < INTERVAL_MIN {
+            Err(format!("the interval is {interval:?}. Choose one of at least {INTERVAL_MIN:?}"))
+        } else {
+            Ok(Slots::Interval { interval_ms })
+        };
+        Self { definition: format!("every {}", humantime::format_duration(interval)), slots }
     }
 
     /// Has the slots of a cron expression in an IANA time zone:
@@ -44,7 +47,8 @@ impl Schedule {
     /// The rules of the time zones are compiled into the program, so that all nodes agree. `cargo update`
     /// renews them.
     pub fn cron(expression: &str, time_zone: &str) -> Self {
-        Self(Slots::cron(expression, time_zone))
+        let definition = format!("{expression} {time_zone}");
+        Self { definition, slots: Slots::cron(expression, time_zone) }
     }
 }
 
@@ -173,11 +177,17 @@ mod tests {
             (Schedule::cron("* * * * *", "UTC"), "2027-06-15T10:20Z"),
             (Schedule::cron("0 0 29 2 *", "Asia/Tokyo"), "2024-02-28T15:00Z"),
         ] {
-            let slots = schedule.0.unwrap();
+            let slots = schedule.slots.unwrap();
             assert_eq!(slots.latest(0, now_ms), Some(parse_ms(expected)), "{expected}");
             assert_eq!(slots.latest(parse_ms(expected), now_ms), None);
             assert_eq!(slots.latest(u64::MAX - 1, now_ms), None);
         }
+    }
+
+    #[test]
+    fn definitions_are_frozen() {
+        assert_eq!(Schedule::every(Duration::from_secs(5400)).definition, "every 1h 30m");
+        assert_eq!(Schedule::cron("0 6 1 * *", "UTC").definition, "0 6 1 * * UTC");
     }
 
     #[test]
@@ -190,7 +200,7 @@ mod tests {
             (Schedule::cron("60 * * * *", "UTC"), "is invalid"),
             (Schedule::cron("0 0 30 2 *", "UTC"), "matches no date"),
         ] {
-            let error = schedule.0.unwrap_err();
+            let error = schedule.slots.unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }

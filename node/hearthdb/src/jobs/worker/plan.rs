@@ -5,17 +5,16 @@ use std::collections::HashSet;
 use std::sync::Once;
 use std::time::Duration;
 
-use hearthdb_raft::{KeyRange, State};
+use hearthdb_raft::State;
+use hearthdb_server::request::jobs::{is_paused, state_range};
 use hearthdb_store::Id;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 
-use crate::leader_clock;
-use crate::worker::batch::{Action, BATCH_ROWS_MAX, Step};
+use crate::jobs::worker::batch::{Action, BATCH_ROWS_MAX, Step};
+use crate::jobs::{POLL_INTERVAL, leader_clock};
 
 /// Maximum time to wait, because the cluster clock may be corrected meanwhile.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
-/// The interval at which to check what the watch of a queue does not cover.
-pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The jobs of one queue in a view.
 pub(super) struct Planner<'a> {
@@ -25,8 +24,8 @@ pub(super) struct Planner<'a> {
     pub(super) now_ms: u64,
     /// The leader's wall clock, if it is needed and known.
     pub(super) wall_ms: Option<u64>,
-    /// Whether a worker that has handed over the queue may still run jobs.
-    pub(super) has_predecessor: bool,
+    /// If the queue has the turn, the highest number of interruptions among the jobs that run in it.
+    pub(super) turn: Option<u64>,
     pub(super) invalid_key_warning: &'a Once,
 }
 
@@ -54,37 +53,32 @@ impl Taken {
 
 impl Planner<'_> {
     /// Returns the claims for `free_slots` and, if there are none, the time until there may be one.
-    /// `own` are the jobs whose attempts this worker has started and not recorded.
-    pub(super) fn claims(
-        &self,
-        own: impl Iterator<Item = Id>,
-        mut free_slots: usize,
-    ) -> (Vec<Step>, Duration) {
-        let mut taken = Taken::default();
-        own.for_each(|id| _ = taken.insert(id));
-        let mut steps = Vec::new();
-        for job in self.jobs(JobState::Running) {
-            if taken.ids.contains(&job.id) {
-                continue;
-            }
-            let is_free = taken.insert(job.id);
-            if self.has_predecessor {
-                free_slots = free_slots.saturating_sub(1);
-            } else if is_free {
-                steps.push((job, Action::Resume));
-            }
-            if steps.len() == BATCH_ROWS_MAX {
-                return (steps, Duration::ZERO);
-            }
+    pub(super) fn claims(&self, claimed: HashSet<Id>, free_slots: usize) -> (Vec<Step>, Duration) {
+        if is_paused(self.view, self.keys) {
+            return (Vec::new(), POLL_INTERVAL);
         }
-        if self.keys.pauses().iter().any(|key| self.view.get(key).is_some()) {
-            return (steps, POLL_INTERVAL);
-        }
+        let key_hashes = claimed.iter().filter_map(|id| id.job_key_hash()).collect();
+        let mut taken = Taken { ids: claimed, key_hashes };
         let claims_max = free_slots.min(BATCH_ROWS_MAX);
+        let mut jobs = self.interrupted_jobs(&taken, claims_max);
         let (due, wait) = self.due_jobs(&taken, claims_max);
-        let due = due.into_iter().filter(|job| taken.insert(job.id)).take(claims_max);
-        steps.extend(due.map(|job| (job, Action::Start)));
-        (steps, if self.has_predecessor { wait.min(POLL_INTERVAL) } else { wait })
+        jobs.extend(due);
+        let jobs = jobs.into_iter().filter(|job| taken.insert(job.id)).take(claims_max);
+        let steps = jobs.map(|job| (job, Action::Start)).collect();
+        // The watch does not show the beginning of a turn.
+        let awaits_turn = self.jobs(JobState::Interrupted).next().is_some();
+        (steps, if awaits_turn { wait.min(POLL_INTERVAL) } else { wait })
+    }
+
+    /// Returns the interrupted jobs that may start: those with one interruption together, and then each
+    /// of the others alone, so that one bad job does not fail the rest.
+    fn interrupted_jobs(&self, taken: &Taken, limit: usize) -> Vec<JobLocation> {
+        let Some(running @ (0 | 1)) = self.turn else { return Vec::new() };
+        let jobs = self.jobs(JobState::Interrupted).filter(|job| !taken.excludes(job.id));
+        let (together, mut alone): (Vec<_>, Vec<_>) =
+            jobs.take(limit).partition(|job| job.interruptions() == 1);
+        alone.truncate(1);
+        if together.is_empty() && running == 0 { alone } else { together }
     }
 
     /// Returns up to `limit` due jobs of each state, most overdue first, and the time until the next.
@@ -113,7 +107,7 @@ impl Planner<'_> {
     }
 
     fn jobs(&self, state: JobState) -> impl Iterator<Item = JobLocation> {
-        self.view.range(&KeyRange::prefix(self.keys.state_prefix(state))).filter_map(|(key, _)| {
+        self.view.range(&state_range(self.keys, state)).filter_map(|(key, _)| {
             let job = self.keys.parse(key);
             if job.is_none() {
                 self.invalid_key_warning.call_once(|| {

@@ -4,8 +4,11 @@
 //! slot, and moves the schedule's cursor to that slot. The cursor never moves back, so no slot has two
 //! jobs, whatever the clocks and the releases of the nodes.
 //!
-//! This module and `app` import each other, so that `App::schedule` is documented beside its implementation.
+//! The cursor also names the definition in effect. A node with a new definition replaces it, and moves
+//! the cursor to the present, so that it begins with its next slot. The nodes of the previous release find
+//! their definition among the replaced ones. They stand by, until no member declares the newer one.
 
+pub(super) mod cursor;
 pub(crate) mod slots;
 
 use std::borrow::Borrow;
@@ -13,30 +16,22 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
-use hearthdb_raft::{ClockShift, SCHEDULE_PREFIX};
+use hearthdb_raft::ClockShift;
 use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
-use hearthdb_store::{Code, Queue, Result, Store, Table};
+use hearthdb_store::{Code, Queue, Result};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::app::App;
-use crate::leader_clock::{LeaderClock, READING_TTL, SLEEP_MAX};
-use crate::schedule::slots::{Schedule, Slots};
-use crate::singleton::JobHost;
+use crate::jobs::JobHost;
+use crate::jobs::leader_clock::{LeaderClock, READING_TTL, SLEEP_MAX};
+use crate::jobs::members::query_members;
+use crate::jobs::schedule::cursor::{CURSORS, Cursor};
+use crate::jobs::schedule::slots::{Schedule, Slots};
 
-/// By the name of the schedule. The key of a cursor is also the key of the schedule's jobs.
-const CURSORS: Table<Cursor> = Table::new(SCHEDULE_PREFIX);
 /// A cursor that is further ahead of the leader's clock causes a warning.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
-
-/// The progress of a schedule. The format is frozen.
-#[derive(Serialize, Deserialize)]
-struct Cursor {
-    /// The latest slot that has had a job, or else the time of the first declaration.
-    slot_ms: u64,
-}
 
 /// The arguments of [`App::schedule`].
 pub(crate) struct ScheduleDeclaration {
@@ -68,7 +63,7 @@ impl App {
     /// A slot has at most one job, whose ID depends only on `name` and the slot. If slots were missed,
     /// as while the cluster was down, the latest gets a job. The jobs of a schedule share a
     /// [key](crate::request::Enqueue::key), so they never overlap, and each replaces one that still waits.
-    /// The schedule ends when no node declares it.
+    /// A new or changed schedule begins with its next slot, and one that no node declares ends.
     ///
     /// The node does not start if `schedule` is invalid, or `name` is not unique. Like that of a queue,
     /// it has 1 to 64 ASCII letters, digits, `-`, `_` and `.`.
@@ -91,18 +86,21 @@ impl App {
 }
 
 /// A valid schedule on this node.
-pub(crate) struct ScheduleRunner {
+pub(super) struct ScheduleRunner {
     name: &'static str,
+    definition: String,
     slots: Slots,
     queue: &'static str,
     payload: Bytes,
     /// The clock's shift before the node was ready. A test may skip slots before the first tick.
     initial_shift_ms: u64,
+    /// The time of the latest tick. If this definition takes effect, it begins with the slots since then.
+    ticked_ms: Option<u64>,
 }
 
 impl ScheduleRunner {
     /// Validates the declarations.
-    pub(crate) fn prepare(
+    pub(super) fn prepare(
         declarations: Vec<ScheduleDeclaration>,
         shift: &ClockShift,
     ) -> anyhow::Result<Vec<Self>> {
@@ -117,15 +115,27 @@ impl ScheduleRunner {
                 runners.iter().all(|other| other.name != name),
                 "there are two schedules named {name:?}. Rename one"
             );
-            let slots = schedule.0.map_err(|error| anyhow!("schedule {name:?}: {error}"))?;
+            let slots = schedule.slots.map_err(|error| anyhow!("schedule {name:?}: {error}"))?;
             let payload = payload.with_context(|| format!("schedule {name:?}"))?;
-            runners.push(Self { name, slots, queue, payload, initial_shift_ms: shift.as_ms() });
+            runners.push(Self {
+                name,
+                definition: schedule.definition,
+                slots,
+                queue,
+                payload,
+                initial_shift_ms: shift.as_ms(),
+                ticked_ms: None,
+            });
         }
         Ok(runners)
     }
 
-    /// Enqueues jobs until `stopped` becomes true.
-    pub(crate) async fn run(self, host: JobHost, mut stopped: watch::Receiver<bool>) {
+    pub(super) fn name_and_definition(&self) -> (String, String) {
+        (self.name.to_owned(), self.definition.clone())
+    }
+
+    /// Enqueues jobs until the node stops.
+    pub(super) async fn run(mut self, host: JobHost) {
         let mut clock = LeaderClock::default();
         let run = async {
             loop {
@@ -134,22 +144,19 @@ impl ScheduleRunner {
                 drop(timeout(wait, host.raft.clock_shift().wait_until_above(shift_ms)).await);
             }
         };
-        tokio::select! {
-            () = run => {}
-            _ = stopped.wait_for(|stopped| *stopped) => {}
-        }
+        host.stop.cancel(run).await;
     }
 
     /// Enqueues a job if a slot is due, and returns the time to wait.
-    async fn tick(&self, host: &JobHost, clock: &mut LeaderClock, shift_ms: u64) -> Duration {
+    async fn tick(&mut self, host: &JobHost, clock: &mut LeaderClock, shift_ms: u64) -> Duration {
         let Some(wall_ms) = clock.now_ms(&host.raft).await else { return READING_TTL };
-        let declared_ms = wall_ms + self.initial_shift_ms;
         let now_ms = wall_ms + shift_ms;
+        let since_ms = now_ms.min(*self.ticked_ms.get_or_insert(wall_ms + self.initial_shift_ms));
         let started = tokio::time::Instant::now();
         let cursor_key = CURSORS.key(self.name);
         let should_log = || host.node.jobs.log_throttle.should_log(cursor_key.as_str());
-        let cursor_ms = match self.advance(&host.store(None), declared_ms, now_ms).await {
-            Ok(cursor_ms) => cursor_ms,
+        let cursor_ms = match self.advance_or_stand_by(host, since_ms, now_ms).await {
+            Ok(cursor) => cursor.slot_ms,
             Err(error) => {
                 // A missing leader is logged elsewhere.
                 if error.code() != Code::NoLeader && should_log() {
@@ -159,6 +166,7 @@ impl ScheduleRunner {
                 return READING_TTL;
             }
         };
+        self.ticked_ms = Some(now_ms);
         if cursor_ms > now_ms + CLOCK_SKEW_MS_MAX && should_log() {
             tracing::warn!(
                 schedule = self.name,
@@ -173,21 +181,60 @@ impl ScheduleRunner {
         wait.saturating_sub(started.elapsed()).min(SLEEP_MAX)
     }
 
-    /// Enqueues the job of the latest slot unless it has had one, and returns the cursor. A new cursor
-    /// starts at `declared_ms`.
-    async fn advance(&self, store: &Store, declared_ms: u64, now_ms: u64) -> Result<u64> {
+    async fn advance_or_stand_by(
+        &self,
+        host: &JobHost,
+        since_ms: u64,
+        now_ms: u64,
+    ) -> Result<Cursor> {
+        let cursor = self.advance(host, None, since_ms, now_ms).await?;
+        if cursor.definition == self.definition {
+            return Ok(cursor);
+        }
+        // A member that does not respond may have the newer definition, but no slot is left to it.
+        let is_due = self.slots.latest(since_ms, now_ms).is_some();
+        let is_in_use = query_members(&host.raft).await.into_iter().any(|member| {
+            match member.report.and_then(|report| report.schedules) {
+                Some(declared) => declared.get(self.name) == Some(&cursor.definition),
+                None => !is_due,
+            }
+        });
+        if is_in_use {
+            return Ok(cursor);
+        }
+        self.advance(host, Some(&cursor.definition), since_ms, now_ms).await
+    }
+
+    /// Enqueues the job of the latest slot unless it has had one, and returns the cursor. Changes nothing
+    /// if this definition was replaced, unless the one in effect is `unused`.
+    async fn advance(
+        &self,
+        host: &JobHost,
+        unused: Option<&str>,
+        since_ms: u64,
+        now_ms: u64,
+    ) -> Result<Cursor> {
+        let store = host.store(None);
         let transaction = store.transact(async move |tx| {
             let key = CURSORS.key(self.name);
-            let stored_ms = tx.get(&key).await?.map(|cursor| cursor.slot_ms);
-            let mut slot_ms = stored_ms.unwrap_or(declared_ms);
-            if let Some(due_ms) = self.slots.latest(slot_ms, now_ms) {
-                slot_ms = due_ms;
+            let stored = tx.get(&key).await?.unwrap_or_default();
+            if stored.replaced.contains(&self.definition) && unused != Some(&stored.definition) {
+                return Ok(stored);
+            }
+            let mut cursor = stored.clone();
+            if cursor.definition != self.definition {
+                cursor.redefine(&self.definition, since_ms);
+            }
+            if let Some(slot_ms) = self.slots.latest(cursor.slot_ms, now_ms) {
+                cursor.slot_ms = slot_ms;
+                cursor.last_slot_ms = Some(slot_ms);
                 tx.enqueue_slot(self.queue, key.as_str(), slot_ms, self.payload.clone());
             }
-            if stored_ms != Some(slot_ms) {
-                tx.put(key, &Cursor { slot_ms });
+            cursor.next_slot_ms = self.slots.next_after(cursor.slot_ms);
+            if cursor != stored {
+                tx.put(key, &cursor);
             }
-            Ok(slot_ms)
+            Ok(cursor)
         });
         transaction.await
     }

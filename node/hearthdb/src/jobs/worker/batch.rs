@@ -7,8 +7,6 @@ use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{ERROR_BYTES_MAX, JobLocation, JobRow, JobState, QueueKeys};
 use hearthdb_store::{Id, Result, Transaction};
 
-use crate::singleton::Interruption;
-
 /// A batch takes no further row at this size. With the largest value, it still fits a transaction.
 const BATCH_BYTES_MAX: usize = 448 << 10;
 /// An upper bound for the keys and the growth of one row.
@@ -17,13 +15,8 @@ const ROW_OVERHEAD_BYTES: usize = 2 * ERROR_BYTES_MAX + 768;
 const KEY_OVERHEAD_BYTES: usize = 1280;
 /// Maximum number of rows in a batch.
 pub(super) const BATCH_ROWS_MAX: usize = BATCH_BYTES_MAX / ROW_OVERHEAD_BYTES;
-/// An interrupted job with more attempts waits for its backoff, because it may be crashing one node
-/// after another. The jitter also separates it from the jobs that ran beside it.
-const RESUMED_ATTEMPTS_MAX: u32 = 1;
-/// A job fails after this many crashes, even if it has attempts left.
-const CRASHES_MAX: u32 = 3;
-const CRASHED: &str = "its node crashed or was blocked during 3 attempts";
-const INTERRUPTED: &str = "the worker's node crashed, or lost contact with the cluster";
+/// A job fails at this number of interruptions, even if it has attempts left.
+const INTERRUPTIONS_MAX: u32 = 3;
 /// Short enough that even a full store accepts it.
 const NO_SPACE_FOR_ERROR: &str = "store full; see the log";
 
@@ -32,10 +25,10 @@ pub(super) type Step = (JobLocation, Action);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Claims a job that is due.
+    /// Claims a job.
     Start,
-    /// Claims a job whose attempt has no task.
-    Resume,
+    /// Ends an attempt that `worker` has claimed, and does not run.
+    Recover { worker: Option<u64>, is_interrupted: bool },
     /// Records that the handler has succeeded.
     Complete,
     /// Records the handler's error, and its time on the cluster clock.
@@ -76,25 +69,23 @@ pub(super) struct BatchOptions {
     pub(super) queue: QueueOptions,
     /// The session of this worker.
     pub(super) session: u64,
-    /// The end of the previous worker.
-    pub(super) interruption: Interruption,
     /// The cluster clock.
     pub(super) now_ms: u64,
+    /// The due time of the first waiting job.
+    pub(super) first_due_ms: Option<u64>,
     /// Whether the cluster is at [`EXTENDED_LEVEL`](hearthdb_store::queue::layout::EXTENDED_LEVEL).
     pub(super) is_extended: bool,
     pub(super) is_store_full: bool,
-    pub(super) claims_max: usize,
 }
 
 /// The writes of one transaction, and what follows from them if it commits.
 pub(super) struct Batch {
     options: BatchOptions,
     keys: QueueKeys<'static>,
-    is_paused: bool,
     /// The number of leading steps that were taken.
     pub(super) steps: usize,
-    /// The jobs to run.
-    pub(super) claims: Vec<(Id, JobRow)>,
+    /// The jobs to run, by the locations that they had.
+    pub(super) claims: Vec<(JobLocation, JobRow)>,
     /// The attempts that have ended, with their errors.
     pub(super) outcomes: Vec<(Id, Outcome, Option<String>)>,
 }
@@ -108,15 +99,10 @@ impl Batch {
     ) -> Result<Self> {
         let keys = QueueKeys(options.queue.name);
         let is_paused = tx.is_queue_paused(keys).await?;
-        let mut batch =
-            Self { options, keys, is_paused, steps: 0, claims: Vec::new(), outcomes: Vec::new() };
+        let mut batch = Self { options, keys, steps: 0, claims: Vec::new(), outcomes: Vec::new() };
         let mut bytes = 0;
         for (job, action) in steps {
-            let is_claim = matches!(action, Action::Start | Action::Resume);
-            if bytes >= BATCH_BYTES_MAX
-                || (is_claim && batch.claims.len() == options.claims_max)
-                || (is_paused && *action == Action::Start)
-            {
+            if bytes >= BATCH_BYTES_MAX || (is_paused && *action == Action::Start) {
                 break;
             }
             let json = tx.take_job(keys, *job).await?;
@@ -124,9 +110,9 @@ impl Batch {
             bytes += job.id.job_key_hash().map_or(0, |_| KEY_OVERHEAD_BYTES);
             batch.steps += 1;
             match (json, action) {
-                (Some(json), _) => batch.apply(tx, job.id, action, json).await?,
+                (Some(json), _) => batch.apply(tx, *job, action, json).await?,
                 // The step comes from a stale view.
-                (None, _) if is_claim => {}
+                (None, Action::Start | Action::Recover { .. }) => {}
                 // `Job::transact` has committed.
                 (None, Action::Fail { error, .. }) => {
                     batch.record(job.id, Outcome::Completed, error)
@@ -141,10 +127,11 @@ impl Batch {
     async fn apply(
         &mut self,
         tx: &Transaction,
-        id: Id,
+        job: JobLocation,
         action: &Action,
         json: Bytes,
     ) -> Result<()> {
+        let id = job.id;
         let mut row = match JobRow::decode(&json) {
             Ok(row) => row,
             Err(error) => {
@@ -154,90 +141,80 @@ impl Batch {
             }
         };
         let worker = row.worker.take();
+        let expected_worker = match action {
+            Action::Recover { worker, .. } => *worker,
+            _ => Some(self.options.session),
+        };
         match action {
-            Action::Start => self.claim(tx, id, row)?,
-            Action::Resume => self.resume(tx, id, row, worker).await?,
-            // A batch with an unknown outcome has recorded this step, and a successor has the job now.
-            _ if worker != Some(self.options.session) => {
-                tx.put_job(self.keys, JobLocation::running(id), json);
+            Action::Start => {
+                row.attempts = row.attempts.saturating_add(1);
+                row.worker = expected_worker;
+                tx.put_job(self.keys, JobLocation::running(id), row.encode()?);
+                self.claims.push((job, row));
             }
+            // A batch with an unknown outcome has taken this step, and the job was claimed again.
+            _ if worker != expected_worker => tx.put_job(self.keys, job, json),
             Action::Complete => {
                 tx.move_job_key(self.keys, &row, id, None).await?;
                 self.outcomes.push((id, Outcome::Completed, None));
             }
-            Action::Fail { error, at_ms } => self.fail(tx, id, row, error, *at_ms).await?,
-            Action::Release => {
-                row.attempts = row.attempts.saturating_sub(1);
-                if row.attempts <= RESUMED_ATTEMPTS_MAX {
-                    tx.put_job(self.keys, JobLocation::running(id), row.encode()?);
-                } else {
-                    self.requeue(tx, JobLocation::waiting(self.options.now_ms, id), row).await?;
-                }
+            Action::Fail { error, at_ms } => {
+                let retry = self.after_backoff(id, &row, *at_ms);
+                self.fail(tx, retry, row, error, *at_ms).await?;
+            }
+            Action::Recover { is_interrupted: true, .. } => {
+                let now_ms = self.options.now_ms;
+                let interruptions = row.interruptions.unwrap_or(0).saturating_add(1);
+                row.interruptions = Some(interruptions);
+                let error = format!(
+                    "interruption {interruptions} of {INTERRUPTIONS_MAX}: its node died, lost contact \
+                     with the cluster, or was blocked beyond the timeout"
+                );
+                let retry = self.interrupted(id, &row);
+                let retry = retry.unwrap_or_else(|| self.after_backoff(id, &row, now_ms));
+                self.fail(tx, retry, row, &error, now_ms).await?;
+            }
+            Action::Release | Action::Recover { .. } => {
+                row.attempts = row.attempts.saturating_sub(worker.is_some().into());
+                // It keeps its place at the front of the queue.
+                let BatchOptions { now_ms, first_due_ms, .. } = self.options;
+                let due_ms =
+                    first_due_ms.map_or(now_ms, |due_ms| due_ms.saturating_sub(1).min(now_ms));
+                let target = self.interrupted(id, &row).unwrap_or(JobLocation::waiting(due_ms, id));
+                self.requeue(tx, target, row).await?;
             }
         }
         Ok(())
     }
 
-    fn claim(&mut self, tx: &Transaction, id: Id, mut row: JobRow) -> Result<()> {
-        row.attempts = row.attempts.saturating_add(1);
-        row.worker = Some(self.options.session);
-        tx.put_job(self.keys, JobLocation::running(id), row.encode()?);
-        self.claims.push((id, row));
-        Ok(())
+    /// Returns where a job waits for the turn of its queue, if it has been interrupted.
+    fn interrupted(&self, id: Id, row: &JobRow) -> Option<JobLocation> {
+        let interruptions = row.interruptions.filter(|_| self.options.is_extended)?;
+        Some(JobLocation::interrupted(interruptions, id))
     }
 
-    /// Continues a claimed job that has no task. `worker` has not recorded the end of its attempt.
-    async fn resume(
-        &mut self,
-        tx: &Transaction,
-        id: Id,
-        mut row: JobRow,
-        worker: Option<u64>,
-    ) -> Result<()> {
-        let BatchOptions { queue, session, interruption, now_ms, is_extended, .. } = self.options;
-        if !tx.is_latest_job(self.keys, &row, id).await? {
-            self.record(id, Outcome::Superseded, "the attempt was interrupted");
-            return Ok(());
-        }
-        // Its own claim had an unknown outcome, so the handler never started. A shutdown of the whole
-        // cluster leaves no quorum for a release. At a lower level, a crash may look like a shutdown.
-        let is_refunded = worker == Some(session)
-            || (worker.is_some() && interruption == Interruption::Shutdown && is_extended);
-        if is_refunded {
-            row.attempts = row.attempts.saturating_sub(1);
-        } else if interruption == Interruption::Crash {
-            row.crashes = Some(row.crashes.unwrap_or(0).saturating_add(1));
-        }
-        let may_resume = row.attempts < queue.attempts && row.attempts <= RESUMED_ATTEMPTS_MAX;
-        if row.crashes >= Some(CRASHES_MAX) {
-            self.fail(tx, id, row, CRASHED, now_ms).await
-        } else if is_refunded || may_resume {
-            self.outcomes.push((id, Outcome::Interrupted, None));
-            if self.is_paused {
-                // An operator may be waiting until no job is running.
-                self.requeue(tx, JobLocation::waiting(now_ms, id), row).await.map(drop)
-            } else {
-                self.claim(tx, id, row)
-            }
-        } else {
-            self.fail(tx, id, row, INTERRUPTED, now_ms).await
-        }
+    fn after_backoff(&self, id: Id, row: &JobRow, at_ms: u64) -> JobLocation {
+        let BatchOptions { queue, is_extended, .. } = self.options;
+        // Release 0.5.0, to which the cluster may still return, knows no other state.
+        let state = if is_extended { JobState::Retrying } else { JobState::Waiting };
+        JobLocation { state, due_ms: at_ms.saturating_add(queue.backoff_ms(row.attempts)), id }
     }
 
+    /// Records an unsuccessful attempt, and puts the job at `retry` unless that was its last.
     async fn fail(
         &mut self,
         tx: &Transaction,
-        id: Id,
+        retry: JobLocation,
         mut row: JobRow,
         error: &str,
         at_ms: u64,
     ) -> Result<()> {
-        let BatchOptions { queue, is_extended, is_store_full, .. } = self.options;
+        let BatchOptions { queue, is_store_full, .. } = self.options;
+        let id = retry.id;
         row.set_error(if is_store_full { NO_SPACE_FOR_ERROR } else { error });
-        let target = if row.attempts < queue.attempts && row.crashes < Some(CRASHES_MAX) {
-            // The previous release, to which the cluster may still return, knows no other state.
-            let state = if is_extended { JobState::Retrying } else { JobState::Waiting };
-            JobLocation { state, due_ms: at_ms.saturating_add(queue.backoff_ms(row.attempts)), id }
+        let target = if row.attempts < queue.attempts && row.interruptions < Some(INTERRUPTIONS_MAX)
+        {
+            retry
         } else {
             row.failed_at_ms = Some(at_ms);
             JobLocation::failed(id)
@@ -245,6 +222,7 @@ impl Batch {
         let outcome = match (self.requeue(tx, target, row).await?, target.state) {
             (false, _) => Outcome::Superseded,
             (true, JobState::Failed) => Outcome::Failed,
+            (true, JobState::Interrupted) => Outcome::Interrupted,
             (true, _) => Outcome::Retried,
         };
         self.record(id, outcome, error);
@@ -258,7 +236,7 @@ impl Batch {
         target: JobLocation,
         mut row: JobRow,
     ) -> Result<bool> {
-        let waits_at = target.state.has_due_time().then_some(target);
+        let waits_at = target.state.is_pending().then_some(target);
         let is_latest = tx.move_job_key(self.keys, &row, target.id, waits_at).await?;
         if waits_at.is_none() && row.key.is_some() {
             row.former_key = row.key.take();

@@ -1,0 +1,206 @@
+//! Functions that run on one node at a time.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{anyhow, ensure};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use hearthdb_model::keys::QUEUE_PREFIX;
+use hearthdb_model::limits::NAME_BYTES_MAX;
+use hearthdb_store::Store;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::app::App;
+use crate::jobs::members::can_spare_this_node;
+use crate::jobs::session::{CLOSE_TIMEOUT, LEASE};
+use crate::jobs::tenure::{JobRecord, RECORDS, Tenure};
+use crate::jobs::{JobHost, RETRY_DELAY, SPARE_WAIT_MS_MAX, watchdog};
+
+/// The delay after an error. It doubles while the job keeps failing on this node.
+const ERROR_DELAY_MIN: Duration = Duration::from_millis(250);
+const ERROR_DELAY_MAX: Duration = Duration::from_secs(30);
+/// The delay after the second interruption. It doubles with each further one.
+const BACKOFF_MS_MIN: u64 = 15_000;
+const BACKOFF_MS_MAX: u64 = 600_000;
+
+type Start = dyn Fn(Store) -> BoxFuture<'static, hearthdb_store::Result<()>> + Send + Sync;
+
+/// The arguments of [`App::singleton`].
+pub(crate) struct Singleton {
+    pub(super) lock: String,
+    start: Arc<Start>,
+}
+
+impl App {
+    /// Adds a job that runs on one node at a time, typically as an endless loop.
+    ///
+    /// **Only one instance can commit.** The job holds the lock `APPLICATION/NAME`, and every write
+    /// through its [`Store`] requires that lock. A node that is paused or cut off loses the lock
+    /// after five seconds with a leader, and another takes over. The old instance is dropped as
+    /// soon as it can be, and until then its writes fail with
+    /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
+    /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in
+    /// the store.
+    ///
+    /// No client can take or release the lock. The job also starts on a full store, where it can delete
+    /// data. `hearth status` shows the node that runs it.
+    ///
+    /// After an error or a panic, the job starts again on some node, with a delay of up to 30
+    /// seconds. After it returns `Ok`, it starts again only when another node takes over.
+    ///
+    /// If its node dies, the job may be the cause. The next voter therefore waits for up to 30 seconds,
+    /// until the quorum could survive its own death. If that keeps happening, the job also backs off, up
+    /// to ten minutes. See `docs/concepts/queues.md`.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// use hearth::{App, Key};
+    ///
+    /// let app = App::new("clock", "1.0.0").singleton("tick", async |store| {
+    ///     loop {
+    ///         store.add(Key::new("ticks"), 1).await?;
+    ///         tokio::time::sleep(Duration::from_secs(60)).await;
+    ///     }
+    /// });
+    /// ```
+    pub fn singleton<F>(
+        mut self,
+        name: &'static str,
+        job: impl Fn(Store) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        F: Future<Output = hearthdb_store::Result<()>> + Send + 'static,
+    {
+        let start = move |store| job(store).boxed();
+        let lock = format!("{}/{name}", self.program.name);
+        self.singletons.push(Singleton { lock, start: Arc::new(start) });
+        self
+    }
+}
+
+pub(super) fn validate(singletons: &[Singleton]) -> anyhow::Result<()> {
+    for (index, Singleton { lock, .. }) in singletons.iter().enumerate() {
+        let is_unique = singletons[..index].iter().all(|other| other.lock != *lock);
+        ensure!(is_unique, "there are two singletons named {lock:?}. Rename one");
+        ensure!(
+            !lock.starts_with(QUEUE_PREFIX),
+            "the name {lock:?} is reserved for a queue. Rename the singleton"
+        );
+        ensure!(
+            lock.len() <= NAME_BYTES_MAX && !lock.contains('\0'),
+            "the name of the singleton {lock:?} has NUL or over {NAME_BYTES_MAX} bytes. Rename it"
+        );
+    }
+    Ok(())
+}
+
+impl Singleton {
+    /// Competes for the lock and runs the job, until the node stops.
+    pub(super) async fn run(self, host: JobHost) {
+        let job = &self.lock;
+        let spread = host.node.jobs.declared().map_or(&[][..], |own| &own.singleton_locks);
+        let mut error_delay = ERROR_DELAY_MIN;
+        while let Some(mut tenure) = Tenure::acquire(&host, job, spread).await {
+            self.count_interruption(&host, &mut tenure).await;
+            if must_wait(&host, &tenure.record).await {
+                Self::release(&host, tenure).await;
+                host.stop.cancel(self.wait_after_interruption(&host)).await;
+                continue;
+            }
+            let started = Instant::now();
+            let ended = tokio::select! {
+                biased;
+                () = host.stop.wait() => return Self::release(&host, tenure).await,
+                () = host.wait_until_blocked() => Err(anyhow!("the application is blocked")),
+                loss = tenure.session.lost() => Err(loss),
+                ended = self.run_until_error(&host, &tenure) => ended,
+            };
+            Self::release(&host, tenure).await;
+            let pause = match ended {
+                Ok(error) => {
+                    if started.elapsed() > 4 * ERROR_DELAY_MAX {
+                        error_delay = ERROR_DELAY_MIN;
+                    }
+                    host.node.jobs.count_failure(job);
+                    tracing::error!(job, error, "the job failed; it will start again");
+                    let next = (2 * error_delay).min(ERROR_DELAY_MAX);
+                    std::mem::replace(&mut error_delay, next)
+                }
+                Err(error) => {
+                    tracing::warn!(job, "this node stopped running the job: {error:#}");
+                    ERROR_DELAY_MIN
+                }
+            };
+            host.stop.cancel(sleep(pause)).await;
+        }
+    }
+
+    /// Returns the job's error or panic. A job that succeeds keeps its lock, so that it is not repeated.
+    async fn run_until_error(&self, host: &JobHost, tenure: &Tenure) -> anyhow::Result<String> {
+        tenure.record_start().await?;
+        tracing::info!(job = self.lock, "the job runs on this node");
+        let start = Arc::clone(&self.start);
+        let store = tenure.store.clone();
+        if let Err(error) = watchdog::run_job(&host.node, async move { start(store).await }).await {
+            return Ok(error);
+        }
+        tenure.record_end().await?;
+        std::future::pending().await
+    }
+
+    async fn release(host: &JobHost, tenure: Tenure) {
+        // If this fails, the next holder counts an interruption.
+        let time_max = if host.stop.is_set() { CLOSE_TIMEOUT } else { LEASE };
+        drop(timeout(time_max, tenure.record_end()).await);
+        tenure.session.close().await;
+    }
+
+    async fn count_interruption(&self, host: &JobHost, tenure: &mut Tenure) {
+        let Some(previous) = &tenure.previous else { return };
+        if previous.was_shut_down(&host.raft).await {
+            return;
+        }
+        let record = &mut tenure.record;
+        let now_ms = host.raft.now_ms();
+        if now_ms.saturating_sub(record.interrupted_at_ms) > 2 * BACKOFF_MS_MAX {
+            record.interruptions = 0;
+        }
+        record.interruptions = record.interruptions.saturating_add(1);
+        record.interrupted_at_ms = now_ms;
+        tracing::warn!(
+            job = self.lock,
+            node = previous.node,
+            interruptions = record.interruptions,
+            "the singleton was interrupted, and may have ended its node. It backs off for {} s, and \
+             waits up to {} s for a spare voter. To start it now, run hearth kv delete {}",
+            backoff_ms(record.interruptions) / 1000,
+            SPARE_WAIT_MS_MAX / 1000,
+            RECORDS.key(&self.lock).as_str()
+        );
+    }
+
+    /// Waits without the lock, so that the status and the alerts show that the job does not run.
+    async fn wait_after_interruption(&self, host: &JobHost) {
+        loop {
+            sleep(RETRY_DELAY).await;
+            // The attempt to take the lock reports an error.
+            let Ok(record) = JobRecord::read(&host.store(None), &self.lock).await else { return };
+            if !must_wait(host, &record).await {
+                return;
+            }
+        }
+    }
+}
+
+async fn must_wait(host: &JobHost, record: &JobRecord) -> bool {
+    let waited_ms = host.raft.now_ms().saturating_sub(record.interrupted_at_ms);
+    waited_ms < backoff_ms(record.interruptions)
+        || waited_ms < SPARE_WAIT_MS_MAX && !can_spare_this_node(&host.raft).await
+}
+
+fn backoff_ms(interruptions: u32) -> u64 {
+    let Some(doublings) = interruptions.checked_sub(2) else { return 0 };
+    BACKOFF_MS_MIN.saturating_mul(2_u64.saturating_pow(doublings)).min(BACKOFF_MS_MAX)
+}

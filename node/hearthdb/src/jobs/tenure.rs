@@ -1,0 +1,155 @@
+//! The time for which one node holds the lock of a singleton or a queue, and the record that it leaves
+//! to the next.
+
+use anyhow::ensure;
+use hearthdb_model::keys::JOB_RECORD_PREFIX;
+use hearthdb_raft::RaftStore;
+use hearthdb_store::{Code, Key, Store, Table};
+use serde::{Deserialize, Serialize};
+use tokio::time::sleep;
+
+use crate::jobs::members::query_members;
+use crate::jobs::session::Session;
+use crate::jobs::{JobHost, RETRY_DELAY, placement};
+
+/// By the name of the lock.
+pub(super) const RECORDS: Table<JobRecord> = Table::new(JOB_RECORD_PREFIX);
+const OTHER_APPLICATION: &str = "the cluster has the name of another application";
+
+/// Only the holder of the lock writes it.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct JobRecord {
+    /// The latest holder. A singleton removes it when it ends.
+    running: Option<Holder>,
+    /// The [start](crate::jobs::members::HealthReport::started_ms) of the latest holder's process.
+    #[serde(rename = "holder_first_session")]
+    pub(super) holder_started_ms: Option<u64>,
+    /// The recent interruptions of a singleton, and the cluster clock at the latest.
+    pub(super) interruptions: u32,
+    pub(super) interrupted_at_ms: u64,
+}
+
+impl JobRecord {
+    pub(super) async fn read(store: &Store, lock: &str) -> anyhow::Result<Self> {
+        match store.get(RECORDS.key(lock)).await {
+            Ok(entry) => Ok(entry.map(|entry| entry.value).unwrap_or_default()),
+            Err(error) if error.code() == Code::UnexpectedValue => {
+                tracing::warn!(%error, "replacing the record of a job");
+                Ok(Self::default())
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Holder {
+    pub(super) node: String,
+    pub(super) session: u64,
+    started_ms: Option<u64>,
+}
+
+impl Holder {
+    /// Returns whether its node reports a new start that followed a shutdown. If the whole cluster is
+    /// stopped, the last nodes have no quorum with which to record theirs.
+    pub(super) async fn was_shut_down(&self, raft: &RaftStore) -> bool {
+        let members = query_members(raft).await;
+        let member = members.into_iter().find(|member| member.name == self.node);
+        let report = member.and_then(|member| member.report);
+        report.is_some_and(|now| now.started_ms != self.started_ms && !now.started_after_crash)
+    }
+}
+
+/// A lock that this node holds.
+pub(super) struct Tenure {
+    pub(super) session: Session,
+    /// Fenced by the lock.
+    pub(super) store: Store,
+    /// The holder that the record named.
+    pub(super) previous: Option<Holder>,
+    /// It names no holder.
+    pub(super) record: JobRecord,
+    key: Key<JobRecord>,
+    holder: Holder,
+}
+
+impl Tenure {
+    /// Competes for `lock` until this node has it. Returns `None` when the node stops. The locks in
+    /// `spread` are kept on different nodes if possible.
+    pub(super) async fn acquire(host: &JobHost, lock: &str, spread: &[String]) -> Option<Self> {
+        loop {
+            let mut session = None;
+            let attempt =
+                host.stop.cancel(Self::try_acquire(host, lock, spread, &mut session)).await;
+            if let Some(session) = session {
+                session.close().await;
+            }
+            match attempt? {
+                Ok(Some(tenure)) => return Some(tenure),
+                Ok(None) => {}
+                Err(error) => {
+                    // A missing leader is logged elsewhere.
+                    if host.raft.leader_id().is_some()
+                        && host.node.jobs.log_throttle.should_log(lock)
+                    {
+                        tracing::warn!(
+                            job = lock,
+                            "cannot compete for the job; retrying: {error:#}"
+                        );
+                    }
+                    host.stop.cancel(sleep(RETRY_DELAY)).await?;
+                }
+            }
+        }
+    }
+
+    /// Returns `None` if another node was first. Unless it succeeds, the caller must close `unused`.
+    async fn try_acquire(
+        host: &JobHost,
+        lock: &str,
+        spread: &[String],
+        unused: &mut Option<Session>,
+    ) -> anyhow::Result<Option<Self>> {
+        let JobHost { node, raft, .. } = host;
+        raft.wait_for_leader().await?;
+        // During a rename, the nodes with the old name run the job under another lock.
+        ensure!(!raft.has_other_application(), OTHER_APPLICATION);
+        raft.linearizable_view().await?;
+        let started_ms = Some(*node.jobs.started_ms.get_or_init(|| raft.now_ms()));
+        placement::wait_for_turn(host, lock, spread).await?;
+        let session = unused.insert(Session::open(host).await?);
+        let Some(fence) = session.try_lock(lock, &node.name).await? else { return Ok(None) };
+        // Only now is this node certain to have applied the name.
+        ensure!(!raft.has_other_application(), OTHER_APPLICATION);
+        let store = host.store(Some(fence));
+        let mut record = JobRecord::read(&store, lock).await?;
+        let previous = record.running.take();
+        record.holder_started_ms = started_ms;
+        let holder = Holder { node: node.name.clone(), session: session.id, started_ms };
+        let key = RECORDS.key(lock);
+        Ok(unused.take().map(|session| Self { session, store, previous, record, key, holder }))
+    }
+
+    /// Records that the job runs here.
+    pub(super) async fn record_start(&self) -> anyhow::Result<()> {
+        self.write(&JobRecord { running: Some(self.holder.clone()), ..self.record.clone() }).await
+    }
+
+    /// Records that the job runs nowhere.
+    pub(super) async fn record_end(&self) -> anyhow::Result<()> {
+        self.write(&self.record).await
+    }
+
+    async fn write(&self, record: &JobRecord) -> anyhow::Result<()> {
+        match self.store.put(&self.key, record).await.map(drop) {
+            // This happens below feature level 11. The job may be the one that deletes data.
+            Err(error) if error.code() == Code::StorageFull => {
+                tracing::warn!(key = self.key.as_str(), %error, "cannot update the record of a job");
+                Ok(())
+            }
+            written => Ok(written?),
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Notices when the application's runtime is blocked.
+//!
+//! The runtime is *blocked* if for five seconds it has polled no handler, no job and no probe. A runtime
+//! that is only busy keeps polling, however long its queue is. A long computation looks like a deadlock,
+//! so being blocked counts against no job.
+
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use hearthdb_server::request::application_health::{ApplicationState, Progress};
+use hearthdb_server::request::node_state::NodeState;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::jobs::members::{MemberHealth, query_members};
+
+const TICK: Duration = Duration::from_millis(500);
+/// Ticks are counted instead of time, so that a pause of the whole process counts as one.
+const SILENT_TICKS_MAX: u32 = 10;
+
+/// Counts each poll of `task` as progress.
+pub(super) async fn observe<F: Future>(progress: Progress, task: F) -> F::Output {
+    let mut task = pin!(task);
+    poll_fn(|context| {
+        progress.record();
+        task.as_mut().poll(context)
+    })
+    .await
+}
+
+/// Runs `job` on the application's runtime, and returns its error or panic. Dropping this aborts it.
+pub(super) async fn run_job(
+    node: &NodeState,
+    job: impl Future<Output = hearthdb_store::Result<()>> + Send + 'static,
+) -> Result<(), String> {
+    let mut task = JoinSet::new();
+    task.spawn_on(
+        observe(node.application_health.progress.clone(), job),
+        &node.application_runtime,
+    );
+    match task.join_next().await {
+        Some(Ok(result)) => result.map_err(|error| error.to_string()),
+        Some(Err(error)) if error.is_panic() => Err(error.to_string()),
+        // The application's runtime has ended, and the node's is next.
+        _ => std::future::pending().await,
+    }
+}
+
+/// Runs on the node's runtime, until the node stops or the application's setup fails.
+pub(crate) async fn run(node: Arc<NodeState>) {
+    let health = &node.application_health;
+    let spawn_probe = || {
+        let progress = health.progress.clone();
+        node.application_runtime.spawn(async move { progress.record() })
+    };
+    let mut probe = spawn_probe();
+    let mut silent_ticks = 0_u32;
+    while !node.is_stopping() {
+        sleep(TICK).await;
+        silent_ticks = if health.progress.take() { 0 } else { silent_ticks.saturating_add(1) };
+        if probe.is_finished() {
+            probe = spawn_probe();
+        }
+        match (health.state(), silent_ticks >= SILENT_TICKS_MAX) {
+            (ApplicationState::Running, false) => {}
+            (ApplicationState::Running, true) => {
+                tracing::error!(
+                    "the application is blocked: none of its threads has made progress for {:?}. This \
+                     node hands over its jobs, and is not ready while another one can serve. If it does \
+                     not recover, restart it. Look for a deadlock, and move blocking calls to \
+                     tokio::task::spawn_blocking",
+                    TICK * SILENT_TICKS_MAX
+                );
+                health.has_substitute.store(false, Relaxed);
+                health.set_state(ApplicationState::Blocked);
+            }
+            (ApplicationState::Blocked, true) => {
+                health.has_substitute.store(has_substitute(&node).await, Relaxed);
+            }
+            (ApplicationState::Blocked, false) => {
+                tracing::info!("the application makes progress again");
+                health.set_state(ApplicationState::Running);
+            }
+            (ApplicationState::SetupFailed | ApplicationState::StoreOnly, _) => return,
+        }
+    }
+}
+
+/// Returns whether another node can serve the application. If all are blocked, all stay ready,
+/// because a slow response is better than none.
+async fn has_substitute(node: &NodeState) -> bool {
+    // The members can serve whatever a compute-only node does.
+    let Some(store) = node.store.get() else { return true };
+    query_members(store).await.iter().any(MemberHealth::is_serving)
+}

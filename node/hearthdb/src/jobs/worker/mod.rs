@@ -1,0 +1,234 @@
+//! The workers of queues.
+//!
+//! One node holds the lock of a queue, so its jobs need no leases. Its [`dispatcher`] claims jobs and
+//! records their results in [`batch`]es, and runs each handler as a task.
+//!
+//! The writes of a worker are fenced by a second lock, which only its session uses. It can thus hand the
+//! queue over at once, and still record the jobs that it has started.
+//!
+//! **Invariants.**
+//! - A claim is committed before its handler starts, and names the worker's session. Once that session has
+//!   ended, the job was interrupted, and the fence keeps its handler from committing.
+//! - An interrupted job starts only in the [`turn`] of its queue.
+//! - No job starts while a claimed row or a task has the same key.
+//! - A job's transaction reads and deletes the claimed row, so at most one commits.
+
+mod batch;
+mod dispatcher;
+pub(crate) mod job;
+mod plan;
+mod turn;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, anyhow, ensure};
+use axum::BoxError;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use hearthdb_monitoring::metrics::counter_vec;
+use hearthdb_store::Queue;
+use hearthdb_store::queue::QueueOptions;
+use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QueueKeys};
+use prometheus::{IntCounterVec, Registry};
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use crate::app::App;
+use crate::jobs::tenure::Tenure;
+use crate::jobs::worker::dispatcher::Dispatcher;
+use crate::jobs::worker::job::Job;
+use crate::jobs::{JobHost, RETRY_DELAY, placement, watchdog};
+
+const CONCURRENCY_MAX: usize = 1024;
+/// Maximum time that is reserved for recording the last results, and closing the session.
+const RECORDING_TIME_MAX: Duration = Duration::from_secs(4);
+
+/// Decodes a payload, and calls the application's function.
+type Handler =
+    dyn Fn(Job, &str) -> serde_json::Result<BoxFuture<'static, Result<(), BoxError>>> + Send + Sync;
+
+/// The arguments of [`App::worker`].
+pub(crate) struct WorkerDeclaration {
+    queue: QueueOptions,
+    concurrency: usize,
+    handler: Arc<Handler>,
+}
+
+impl App {
+    /// Runs the jobs of `queue` in the order of their due times, at most `concurrency` at once. One
+    /// node does that for the whole cluster, and another takes over if it stops or fails.
+    ///
+    /// A job is complete when [`Job::transact`] commits, or `handler` returns `Ok`. After an error, a
+    /// panic, a timeout or a crash, it runs again, until it has no [attempts](Queue::attempts) left.
+    /// So **`Job::transact` commits once, but any other effect may be repeated.**
+    ///
+    /// The jobs that were running on a node that dies may be the cause. They wait until the quorum could
+    /// survive another death, and fail after three such interruptions. See `docs/concepts/queues.md`.
+    ///
+    /// ```no_run
+    /// use hearth::{App, Job, Queue, Result, Table};
+    ///
+    /// const MAIL: Queue<String> = Queue::new("mail").attempts(5);
+    /// const SENT: Table<i64> = Table::new("sent/");
+    ///
+    /// async fn mail(job: Job, address: String) -> Result<()> {
+    ///     println!("Message-ID: {}\nTo: {address}", job.id());
+    ///     job.transact(async |tx| Ok(tx.add(SENT.key(&address), 1))).await
+    /// }
+    ///
+    /// let app = App::new("shop", "1.0.0").worker(MAIL, 16, mail);
+    /// ```
+    ///
+    /// To pass state, use a closure: `move |job, address| mail(client.clone(), job, address)`.
+    ///
+    /// The node does not start if a queue has two workers, or `concurrency` is not from 1 to 1,024.
+    pub fn worker<T, F, E>(
+        mut self,
+        queue: Queue<T>,
+        concurrency: usize,
+        handler: impl Fn(Job, T) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        T: DeserializeOwned,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError>,
+    {
+        let handler: Arc<Handler> = Arc::new(move |job, payload| {
+            let attempt = handler(job, serde_json::from_str(payload)?);
+            Ok(async move { attempt.await.map_err(E::into) }.boxed())
+        });
+        self.workers.push(WorkerDeclaration { queue: queue.options(), concurrency, handler });
+        self
+    }
+}
+
+/// The worker of one queue on this node.
+pub(super) struct Worker {
+    declaration: WorkerDeclaration,
+    outcomes: IntCounterVec,
+    shutdown_timeout: Duration,
+}
+
+impl Worker {
+    /// Validates the declarations, and registers their metric.
+    pub(super) fn prepare(
+        declarations: Vec<WorkerDeclaration>,
+        registry: &Registry,
+        shutdown_timeout: Duration,
+    ) -> anyhow::Result<Vec<Self>> {
+        let help = "Number of attempts of jobs that this node has recorded, by queue and outcome.";
+        let outcomes =
+            counter_vec(registry, "hearth_queue_attempts_total", help, &["queue", "outcome"])?;
+        let mut workers = Vec::<Self>::new();
+        for declaration in declarations {
+            let (name, concurrency) = (declaration.queue.name, declaration.concurrency);
+            ensure!(
+                workers.iter().all(|other| other.declaration.queue.name != name),
+                "there are two workers of the queue {name:?}. Remove one, or rename its queue"
+            );
+            ensure!(
+                (1..=CONCURRENCY_MAX).contains(&concurrency),
+                "the worker of the queue {name:?} has a concurrency of {concurrency}. Choose one \
+                 from 1 to {CONCURRENCY_MAX}"
+            );
+            // A rate would otherwise miss the first increment.
+            for outcome in batch::Outcome::ALL {
+                outcomes.with_label_values(&[name, outcome.label()]);
+            }
+            workers.push(Self { declaration, outcomes: outcomes.clone(), shutdown_timeout });
+        }
+        Ok(workers)
+    }
+
+    fn keys(&self) -> QueueKeys<'static> {
+        QueueKeys(self.declaration.queue.name)
+    }
+
+    pub(super) fn lock(&self) -> String {
+        self.keys().lock()
+    }
+
+    /// Returns the time for which running jobs may finish when the node stops.
+    fn drain_timeout(&self) -> Duration {
+        self.shutdown_timeout - (self.shutdown_timeout / 4).min(RECORDING_TIME_MAX)
+    }
+
+    /// Competes for the queue and runs its jobs, until the node stops and they have ended.
+    pub(super) async fn run(self, host: JobHost) {
+        let spread = host.node.jobs.declared().map_or(&[][..], |own| &own.queue_locks);
+        let worker = Arc::new(self);
+        // A node may get the queue back while the jobs of its earlier tenure still run.
+        let mut tenures = JoinSet::new();
+        while let Some(tenure) = Tenure::acquire(&host, &worker.lock(), spread).await {
+            while tenures.try_join_next().is_some() {}
+            tenures.spawn(Arc::clone(&worker).serve(host.clone(), tenure));
+        }
+        while tenures.join_next().await.is_some() {}
+    }
+
+    async fn serve(self: Arc<Self>, host: JobHost, tenure: Tenure) {
+        let shutdown_deadline = async {
+            host.stop.wait().await;
+            sleep(self.drain_timeout() / 2 + self.shutdown_timeout / 2).await;
+        };
+        let ended = tokio::select! {
+            biased;
+            loss = tenure.session.lost() => Err(loss),
+            () = shutdown_deadline => Err(anyhow!("some results were not recorded in time")),
+            ended = self.dispatch(&host, &tenure) => ended,
+        };
+        if let Err(error) = ended {
+            tracing::warn!(job = self.lock(), "this node stopped running the job: {error:#}");
+            // The lock keeps this node from starting again at once.
+            host.stop.cancel(sleep(RETRY_DELAY)).await;
+        }
+        tenure.session.close().await;
+    }
+
+    /// Runs a dispatcher, until it has handed the queue over and its jobs have ended.
+    async fn dispatch(self: &Arc<Self>, host: &JobHost, tenure: &Tenure) -> anyhow::Result<()> {
+        let session = &tenure.session;
+        tenure.record_start().await?;
+        let fence = session.try_lock(&self.keys().worker_lock(session.id), &host.node.name).await?;
+        let store = host.store(Some(fence.context("the lock of the worker is taken")?));
+        tracing::info!(job = self.lock(), "the job runs on this node");
+        let (hand_over, handed_over) = watch::channel(false);
+        let (offer, turn) = watch::channel(None);
+        let dispatcher = Dispatcher::new(Arc::clone(self), host, tenure, store, turn);
+        tokio::select! {
+            ended = watchdog::run_job(&host.node, dispatcher.run(handed_over)) => {
+                ended.map_err(|error| anyhow!(error)).inspect_err(|_| host.node.jobs.count_failure(&self.lock()))
+            }
+            overrun = self.hand_over(host, tenure, hand_over) => Err(overrun),
+            never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
+        }
+    }
+
+    /// Releases the queue once another node should have it. Returns when all attempts should have ended.
+    /// This runs outside the application's runtime, which may be blocked.
+    async fn hand_over(
+        &self,
+        host: &JobHost,
+        tenure: &Tenure,
+        handed_over: watch::Sender<bool>,
+    ) -> anyhow::Error {
+        let lock = self.lock();
+        let reason = tokio::select! {
+            () = host.stop.wait() => "this node is stopping",
+            () = host.wait_until_blocked() => "the application is blocked",
+            () = placement::wait_for_learner(&host.raft, &lock) => "a learner can run it",
+        };
+        tracing::info!(job = lock, "handing over the queue, because {reason}");
+        handed_over.send_replace(true);
+        // A worker of release 0.5.0 would run the claimed jobs again at once.
+        if host.raft.unchecked_view().feature_level() >= EXTENDED_LEVEL {
+            tenure.session.unlock(&lock).await;
+        }
+        let timeout = self.declaration.queue.timeout;
+        sleep(timeout.saturating_add(RECORDING_TIME_MAX)).await;
+        anyhow!("its attempts have exceeded the timeout of {timeout:?}, and cannot be cancelled")
+    }
+}

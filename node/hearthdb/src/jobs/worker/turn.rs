@@ -1,0 +1,61 @@
+//! The turn of a queue to run its interrupted jobs.
+//!
+//! One lock covers all queues, so that two bad jobs cannot end two voters at once. The lock of a node that
+//! dies lasts until its session expires. The next queue then finds that no voter is spare.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use hearthdb_raft::RaftStore;
+use hearthdb_server::request::jobs::{INTERRUPTED_LOCK, is_paused, state_range};
+use hearthdb_store::queue::layout::{JobState, QueueKeys};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::jobs::POLL_INTERVAL;
+use crate::jobs::members::can_spare_this_node;
+use crate::jobs::session::Session;
+
+/// The permission to start interrupted jobs. The lock is held for as long as a clone exists.
+#[derive(Clone, Default)]
+pub(super) struct Turn(Arc<()>);
+
+/// Keeps a turn in `offered` while the interrupted jobs of a queue may start.
+pub(super) async fn offer(
+    raft: &RaftStore,
+    session: &Session,
+    keys: QueueKeys<'_>,
+    offered: watch::Sender<Option<Turn>>,
+) -> Infallible {
+    let is_wanted = || {
+        let view = raft.unchecked_view();
+        view.count_client_keys(&state_range(keys, JobState::Interrupted)) > 0
+            && view
+                .job_holding(&keys.lock())
+                .is_some_and(|entry| entry.request.session == session.id)
+            && !is_paused(&view, keys)
+    };
+    let is_free = || raft.unchecked_view().job_holding(INTERRUPTED_LOCK).is_none();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        if !(is_wanted() && is_free() && can_spare_this_node(raft).await) {
+            continue;
+        }
+        match session.try_lock(INTERRUPTED_LOCK, keys.0).await {
+            Ok(Some(_)) => {
+                let turn = Turn::default();
+                while is_wanted() && can_spare_this_node(raft).await {
+                    offered.send_replace(Some(turn.clone()));
+                    sleep(POLL_INTERVAL).await;
+                }
+                offered.send_replace(None);
+                while Arc::strong_count(&turn.0) > 1 {
+                    sleep(POLL_INTERVAL).await;
+                }
+            }
+            Ok(None) => continue,
+            Err(error) => tracing::warn!(queue = keys.0, "cannot resume jobs; retrying: {error:#}"),
+        }
+        session.unlock(INTERRUPTED_LOCK).await;
+    }
+}
