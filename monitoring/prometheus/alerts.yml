@@ -371,6 +371,30 @@ groups:
           summary: A job of the queue {{ $labels.queue }} has been due for over ten minutes.
           runbook: docs/runbooks/alerts.md#hearthqueuestalled
 
+      # The minimum ignores a node that lags behind.
+      - alert: HearthJobsInterrupted
+        expr: |
+          min by (job, queue) (hearth_queue_interrupted_jobs) > 0
+            unless max by (job, queue) (hearth_queue_paused) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Interrupted jobs of the queue {{ $labels.queue }} have waited for ten minutes.
+          runbook: docs/runbooks/alerts.md#hearthjobsinterrupted
+
+      # Most nodes must agree, so one that lags or has a wrong clock neither fires nor hides the alert.
+      - alert: HearthScheduleStalled
+        expr: |
+          count by (job, schedule) (
+              time() - hearth_schedule_next_slot_timestamp_seconds >= 60
+                or hearth_schedule_ahead_seconds >= 60)
+            > on (job) group_left () count by (job) (hearth_raft_applied_index) / 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The schedule {{ $labels.schedule }} is overdue, or a wrong clock has pushed it ahead.
+          runbook: docs/runbooks/alerts.md#hearthschedulestalled
+
       - alert: HearthJobNotRunning
         expr: max by (job, lock) (hearth_job_active) == 0
         for: 5m
@@ -386,13 +410,6 @@ groups:
         annotations:
           summary: The job {{ $labels.lock }} keeps failing.
           runbook: docs/runbooks/alerts.md#hearthjobfailing
-
-      - alert: HearthJobSetAside
-        expr: max by (job, lock) (hearth_job_set_aside) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: The job {{ $labels.lock }} is set aside, because it keeps crashing or blocking nodes.
-          runbook: docs/runbooks/alerts.md#hearthjobsetaside
 
       - alert: HearthApplicationDown
         expr: max by (job, node, state) (hearth_application_state{state!="running"}) > 0

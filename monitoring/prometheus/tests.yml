@@ -592,6 +592,54 @@ tests:
               summary: The queue held has been paused for over an hour.
               runbook: docs/runbooks/alerts.md#hearthqueuepaused
 
+  - name: interrupted jobs wait in one queue, have run in another, and are paused in a third
+    interval: 1m
+    input_series:
+      - {series: 'hearth_queue_interrupted_jobs{node="n1", queue="mail"}', values: 0x4 2x20}
+      - {series: 'hearth_queue_interrupted_jobs{node="n1", queue="ok"}', values: 1x5 0x19}
+      - {series: 'hearth_queue_interrupted_jobs{node="lagging", queue="ok"}', values: 1x25}
+      - {series: 'hearth_queue_interrupted_jobs{node="n1", queue="held"}', values: 1x25}
+      - {series: 'hearth_queue_paused{node="n1", queue="held"}', values: 1x25}
+    alert_rule_test:
+      - {alertname: HearthJobsInterrupted, eval_time: 14m}
+      - alertname: HearthJobsInterrupted
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, queue: mail}
+            exp_annotations:
+              summary: Interrupted jobs of the queue mail have waited for ten minutes.
+              runbook: docs/runbooks/alerts.md#hearthjobsinterrupted
+
+  - name: one schedule is overdue and one is ahead, while others look so only on a lagging node
+    interval: 1m
+    input_series:
+      - {series: 'hearth_raft_applied_index{node="n1"}', values: 1x20}
+      - {series: 'hearth_raft_applied_index{node="n2"}', values: 1x20}
+      - {series: 'hearth_raft_applied_index{node="lagging"}', values: 1x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="n1", schedule="late"}', values: 600x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="n2", schedule="late"}', values: 600x20}
+      - {series: 'hearth_schedule_ahead_seconds{node="n1", schedule="early"}', values: 0x10 86400x9}
+      - {series: 'hearth_schedule_ahead_seconds{node="n2", schedule="early"}', values: 0x10 86400x9}
+      - {series: 'hearth_schedule_ahead_seconds{node="lagging", schedule="early"}', values: 0x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="n1", schedule="ok"}', values: 60+60x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="n2", schedule="ok"}', values: 60+60x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="lagging", schedule="ok"}', values: 60x20}
+      - {series: 'hearth_schedule_next_slot_timestamp_seconds{node="lagging", schedule="removed"}', values: 60x20}
+      - {series: 'hearth_schedule_ahead_seconds{node="lagging", schedule="repaired"}', values: 86400x20}
+    alert_rule_test:
+      - {alertname: HearthScheduleStalled, eval_time: 15m}
+      - alertname: HearthScheduleStalled
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, schedule: late}
+            exp_annotations:
+              summary: The schedule late is overdue, or a wrong clock has pushed it ahead.
+              runbook: docs/runbooks/alerts.md#hearthschedulestalled
+          - exp_labels: {severity: warning, schedule: early}
+            exp_annotations:
+              summary: The schedule early is overdue, or a wrong clock has pushed it ahead.
+              runbook: docs/runbooks/alerts.md#hearthschedulestalled
+
   - name: jobs and an index fail, while another queue is healthy and changes its node
     interval: 1m
     input_series:
@@ -604,7 +652,6 @@ tests:
       - {series: 'hearth_job_active{node="n1", lock="hearth/queues/ok"}', values: 1x18 0x22}
       - {series: 'hearth_job_active{node="n2", lock="hearth/queues/ok"}', values: 0x20 1x20}
       - {series: 'hearth_job_failures_total{node="n1", lock="shop/clean"}', values: 0x5 1x15 3+2x20}
-      - {series: 'hearth_job_set_aside{node="n1", lock="shop/clean"}', values: 0x20 1x20}
       - {series: 'hearth_application_state{node="n1", state="running"}', values: 1x20 0x20}
       - {series: 'hearth_application_state{node="n1", state="blocked"}', values: 0x20 1x20}
       - {series: 'hearth_backfill_failed_rows{node="n1", backfill="handles"}', values: 0x20 2x20}
@@ -645,14 +692,6 @@ tests:
             exp_annotations:
               summary: The job shop/clean keeps failing.
               runbook: docs/runbooks/alerts.md#hearthjobfailing
-      - {alertname: HearthJobSetAside, eval_time: 20m}
-      - alertname: HearthJobSetAside
-        eval_time: 40m
-        exp_alerts:
-          - exp_labels: {severity: critical, lock: shop/clean}
-            exp_annotations:
-              summary: The job shop/clean is set aside, because it keeps crashing or blocking nodes.
-              runbook: docs/runbooks/alerts.md#hearthjobsetaside
       - {alertname: HearthApplicationDown, eval_time: 20m}
       - alertname: HearthApplicationDown
         eval_time: 40m

@@ -1,8 +1,9 @@
 // The part of the first page that concerns the data: backups, history and quotas.
 
 import { el, span } from './dom.js';
-import { formatAge, formatBytes, formatCount, formatDuration, formatTime } from './format.js';
+import { formatAge, formatBytes, formatCount, formatDuration, formatName, formatTime } from './format.js';
 import { link } from './page.js';
+import { describeScheduleProblem } from './queues.js';
 
 /** The share of a quota from which it is shown as a warning. */
 const QUOTA_WARNING = 0.8;
@@ -50,6 +51,7 @@ export function renderWarnings(cluster) {
     el('p', { className: 'notice warn' }, text, ' ', el('a', { href }, label));
   const guide = ['How to back up', link('runbook', { page: 'back-up-and-restore' })];
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
+  const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
   const builds = indexes.filter(index => index.state === 'failed').length;
   return [
     isBackupMissing(backup) &&
@@ -64,5 +66,13 @@ export function renderWarnings(cluster) {
       warn(`A stale release of the application runs on ${cluster.stale_release_nodes.join(', ')}, without its backfills.`,
         'Show the log', link('logs', { text: 'stale' })),
     jobs > 0 && warn(`${formatCount(jobs, 'job')} failed.`, 'Show queues', '#queues'),
+    interrupted > 0 &&
+      warn(`${formatCount(interrupted, 'interrupted job')} ${interrupted === 1 ? 'is' : 'are'} waiting.`,
+        'Show the reason', '#queues'),
+    ...(cluster.schedules ?? []).map(schedule => {
+      const problem = describeScheduleProblem(schedule);
+      return problem &&
+        warn(`The schedule ${formatName(schedule.name)} is ${problem}.`, 'Show schedules', '#queues');
+    }),
   ];
 }

@@ -6,6 +6,7 @@
 import { button, createTable, el, pageLinks, span, update } from './dom.js';
 import {
   escapeInvisible,
+  formatCount,
   formatDuration,
   formatName,
   formatNumber,
@@ -20,6 +21,8 @@ import { createWriter } from './writer.js';
 
 const PAGE_JOBS = 20;
 const ERROR_LENGTH_MAX = 512;
+/** A schedule that is overdue or ahead by this long needs an operator. */
+const SCHEDULE_WARNING_MS = 60_000;
 const FAILURE_MEMBERS = ['attempts', 'crashes', 'error', 'failed_at_ms'];
 const JOB_ID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/;
 
@@ -32,10 +35,38 @@ function queueRow(queue, selected) {
     formatNumber(scheduled),
     formatNumber(running),
     span(retrying ? 'warn' : '', formatNumber(retrying)),
+    span(queue.interrupted ? 'warn' : '', formatNumber(queue.interrupted ?? 0)),
     span(failed ? 'bad' : '', formatNumber(failed)),
     queue.overdue_ms > 0 && formatDuration(queue.overdue_ms),
   ];
   return { id: name, cells, className: name === selected ? 'selected' : '' };
+}
+
+function renderInterrupted({ name, interrupted, interrupted_reason: reason }) {
+  const jobs = `${formatCount(interrupted, 'interrupted job')} of ${formatName(name)}`;
+  const [verb, pronoun] = interrupted === 1 ? ['waits', 'it'] : ['wait', 'them'];
+  const command = `hearth queue retry ${quoteForShell(name)} --all --state interrupted`;
+  return el('p', { className: 'notice warn' }, `${jobs} ${verb} for ${reason}. `,
+    `To release ${pronoun}, at the risk of crashing another voter, run `, el('code', {}, command));
+}
+
+/** Returns a phrase that completes "The schedule is", or null if the schedule is on time. */
+export function describeScheduleProblem({ overdue_ms: overdueMs, ahead_ms: aheadMs }) {
+  if (aheadMs >= SCHEDULE_WARNING_MS)
+    return `ahead by ${formatDuration(aheadMs)}, because a leader's clock was wrong`;
+  return overdueMs >= SCHEDULE_WARNING_MS ? `overdue by ${formatDuration(overdueMs)}` : null;
+}
+
+function scheduleRow(schedule) {
+  const { name, definition, last_slot_ms: lastMs, next_slot_ms: nextMs } = schedule;
+  const problem = describeScheduleProblem(schedule);
+  const cells = [
+    span('name', formatName(name)),
+    escapeInvisible(definition ?? ''),
+    ...[lastMs, nextMs].map(ms => (typeof ms === 'number' ? formatTime(ms) : span('muted', 'none'))),
+    problem ? span('warn', problem) : 'on time',
+  ];
+  return { id: name, cells };
 }
 
 /**
@@ -102,8 +133,11 @@ function createFailedJobs(signal, queue, after) {
 }
 
 export function queuesView(signal) {
-  const headings = ['Queue', 'Worker', 'Waiting', 'Scheduled', 'Running', 'Retrying', 'Failed', 'Overdue by'];
-  const [table, jobs] = [createTable('Queues', headings, 'No queues.'), el('div')];
+  const states = ['Waiting', 'Scheduled', 'Running', 'Retrying', 'Interrupted', 'Failed'];
+  const table = createTable('Queues', ['Queue', 'Worker', ...states, 'Overdue by'], 'No queues.');
+  const [interrupted, jobs] = [el('div', { className: 'interrupted' }), el('div')];
+  const schedules = createTable('Schedules', ['Schedule', 'Definition', 'Last slot', 'Next slot', 'State']);
+  const schedulesSection = el('div', { hidden: true }, el('h2', {}, 'Schedules'), schedules.element);
   let queues, selected, controller;
 
   function select(queue, after) {
@@ -115,7 +149,7 @@ export function queuesView(signal) {
 
   const render = () => queues && table.show(queues.map(queue => queueRow(queue, selected)));
   return {
-    element: el('div', {}, el('h2', {}, 'Queues'), table.element, jobs),
+    element: el('div', {}, el('h2', {}, 'Queues'), table.element, interrupted, schedulesSection, jobs),
     navigate(parameters) {
       select(parameters.get('queue'), parameters.get('after'));
       render();
@@ -124,6 +158,9 @@ export function queuesView(signal) {
       queues = cluster.queues ?? [];
       if (!selected) select(null, null);
       render();
+      update(interrupted, queues.filter(queue => queue.interrupted > 0).map(renderInterrupted));
+      schedulesSection.hidden = !cluster.schedules?.length;
+      schedules.show((cluster.schedules ?? []).map(scheduleRow));
     },
   };
 }

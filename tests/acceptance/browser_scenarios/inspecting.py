@@ -2,6 +2,8 @@
 
 import base64
 import json
+import time
+import uuid
 
 from etcd_scenarios.sandbox import beside_hearthd, ensure, ensure_equal
 
@@ -16,8 +18,8 @@ def check(sandbox, browser):
     page = browser.open(f"{node.url}#keys")
     for step in (
         invalid_json, formatted_json, hex_view, binary_keys, search, folder_delete,
-        folder_conflicts, permanent_delete, json_rows, indexes, queues, sessions, age_names,
-        compute, charts, changes,
+        folder_conflicts, permanent_delete, json_rows, indexes, queues, interrupted_jobs,
+        schedules, sessions, age_names, compute, charts, changes,
     ):
         step(node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
@@ -244,9 +246,42 @@ def queues(node, page):
     page.click("Members")
     page.shows("2 jobs failed.")
     page.click("Show queues")
-    page.shows("mail\tnone\t0\t0\t0\t0\t2", ".queues")
+    page.shows("mail\tnone\t0\t0\t0\t0\t0\t2", ".queues")
     for shown in "no mailbox", "2001-09-09 01:46:40 UTC", '{"to":"ada"}':
         page.shows(shown, ".jobs")
+
+
+def interrupted_jobs(node, page):
+    """the first page leads to interrupted jobs, their reason and the command that releases them"""
+    key = f"hearth/queues/images/retrying/{1:020}/{uuid.uuid4()}"
+    node.put(key, json.dumps({"attempts": 1, "crashes": 1, "payload": 7}))
+    page.click("Members")
+    page.shows("1 interrupted job is waiting.")
+    page.click("Show the reason")
+    page.shows("images\tnone\t0\t0\t0\t0\t1\t0", ".queues")
+    page.shows("1 interrupted job of images waits for a worker.", ".interrupted")
+    page.shows("hearth queue retry images --all --state interrupted", ".interrupted")
+    node.call("DELETE", f"/v1/kv/{key}")
+    page.until("the notice to disappear", lambda: not page.text(".interrupted"))
+
+
+def schedules(node, page):
+    """schedules show their slots, and the first page warns of those that are overdue or ahead"""
+    ensure("Schedules" not in page.text(), "an empty table of schedules is shown")
+    now_ms, day_ms = int(time.time() * 1000), 86_400_000
+    for name, slot_ms, last_ms in [
+        ("new", now_ms, None), ("late", 10**12, 10**12), ("early", now_ms + 10 * day_ms, None),
+    ]:
+        slots = {"slot_ms": slot_ms, "last_slot_ms": last_ms, "next_slot_ms": slot_ms + day_ms}
+        node.put(f"hearth/schedules/{name}", json.dumps(slots | {"definition": "every 24h"}))
+    page.click("Members")
+    for shown in "The schedule late is overdue by", "The schedule early is ahead by 10 d":
+        page.shows(shown)
+    ensure("The schedule new" not in page.text(), "a schedule that is on time has a warning")
+    page.click("Show schedules")
+    late = "late\tevery 24h\t2001-09-09 01:46:40 UTC\t2001-09-10 01:46:40 UTC\toverdue by"
+    for shown in late, "new\tevery 24h\tnone", "on time", "ahead by 10 d":
+        page.shows(shown, ".schedules")
 
 
 def sessions(node, page):
