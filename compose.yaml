@@ -150,6 +150,8 @@ services:
       HEARTH_INITIAL_CLUSTER: ''
       HEARTH_JOIN: n1:7080,n2:7080,n3:7080
       HEARTH_CLUSTER_ROLE: ${HEARTH_MORE_ROLE:-learner}
+      # With HEARTH_NO_JOBS=true, an application's jobs run only here.
+      HEARTH_NO_JOBS: 'false'
     volumes: [*backups, *lock]
 
   # Nodes without data or membership. While any is running, the load balancer sends them all compute

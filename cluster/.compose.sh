@@ -17,7 +17,7 @@ fi
 while IFS='=' read -r name value; do
   [ -n "${!name:-}" ] || export "$name=${value%% *}"
 done < <(sed 's/^ *\(export \)\{0,1\}//' .env | tr -d "\"'\r" |
-  grep -E '^(COMPOSE_PROJECT_NAME|COMPOSE_FILE|HEARTH_IMAGE|HEARTH_NODES_APP|HEARTH_\w+_ADDRESS)=')
+  grep -E '^(COMPOSE_PROJECT_NAME|COMPOSE_FILE|HEARTH_IMAGE|HEARTH_NODES_APP|HEARTH_NO_JOBS|HEARTH_\w+_ADDRESS)=')
 
 containers() {
   docker ps --all \

@@ -25,7 +25,7 @@ app:
   annotations: {}
   service: {}
 
-# Number of members: 1, 3, 5 or 7.
+# Number of voters: 1, 3, 5 or 7.
 replicas: 3
 resources:
   requests: {cpu: 250m, memory: 1Gi}
@@ -62,11 +62,18 @@ backups:
   directory: ''
   interval: 1h
   keep: 24
-  # A PersistentVolumeClaim that every member mounts at /backups.
+  # A PersistentVolumeClaim that every voter mounts at /backups.
   existingClaim: ''
 restore:
   # A backup, or a directory whose newest backup is used. It applies only if all volumes are empty.
   from: ''
+
+# Learners that run an application's queue workers and singletons, in the StatefulSet NAME-jobs. While
+# there are any, the voters run none. They have the voters' `storage` and `envSecret`.
+jobs:
+  replicas: 0
+  # By default, the voters' `resources`. A learner holds all data, so it needs at least their memory.
+  resources: {}
 
 # Nodes without data, behind the Service NAME-compute.
 compute:
@@ -91,12 +98,12 @@ monitoring:
   # The labels by which your Prometheus selects both.
   labels: {}
 
-# Whether the members are `required` or `preferred` to run on different machines.
+# Whether the voters are `required` or `preferred` to run on different machines.
 spread: preferred
-# Members and compute-only nodes are spread separately, unless a constraint has a labelSelector.
+# Voters, learners and compute-only nodes are spread separately, unless a constraint has a labelSelector.
 topologySpreadConstraints:
   - {topologyKey: topology.kubernetes.io/zone, maxSkew: 1, whenUnsatisfiable: ScheduleAnyway}
-# Added to `spread`. Pods other than members get only nodeAffinity.
+# Added to `spread`. Pods other than voters get only nodeAffinity.
 affinity: {}
 # Time for which a stopping member keeps running while the quorum depends on it.
 quorumTimeoutSeconds: 3600

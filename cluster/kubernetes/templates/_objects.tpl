@@ -3,7 +3,7 @@ The name of the StatefulSet, and the prefix of all other objects. The volumes an
 contain it, so it must never change for a release.
 */}}
 {{- define "hearth.name" -}}
-{{- if not (hasKey .Values "hooks") }}
+{{- if not (hasKey .Values "jobs") }}
 {{- fail "the values lack this chart's defaults. Use --reset-then-reuse-values instead of --reuse-values" }}
 {{- end }}
 {{- $suffix := .Values.nameOverride | default (ternary "" .Chart.Name .Chart.IsRoot) | lower | replace "_" "-" }}
@@ -61,4 +61,21 @@ spec:
   resources:
     requests:
       storage: {{ .Values.storage.size }}
+{{- end }}
+
+{{- define "hearth.claimTemplates" -}}
+volumeClaimTemplates:
+  - apiVersion: v1
+    kind: PersistentVolumeClaim
+    metadata:
+      name: data
+      {{- range $field, $value := pick .Values.storage "labels" "annotations" }}
+      {{- if $value }}
+      {{ $field }}:
+        {{- range $key, $text := $value }}
+        {{ $key }}: {{ include "hearth.string" $text }}
+        {{- end }}
+      {{- end }}
+      {{- end }}
+    {{- include "hearth.claim" . | nindent 4 }}
 {{- end }}

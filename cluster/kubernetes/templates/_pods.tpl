@@ -10,6 +10,11 @@
 {{- end }}
 {{- end }}
 
+{{/* The value of join. The list is fixed, so that scaling restarts no pod. */}}
+{{- define "hearth.join" -}}
+{{ printf "%[1]s-0.%[1]s-nodes:7080,%[1]s-1.%[1]s-nodes:7080,%[1]s-2.%[1]s-nodes:7080" (include "hearth.name" .) | quote }}
+{{- end }}
+
 {{/* The HTTP addresses of the members, separated by commas. */}}
 {{- define "hearth.endpoints" -}}
 {{- $name := include "hearth.name" . }}
@@ -192,16 +197,21 @@ env:
   {{- end }}
 {{- end }}
 
-{{/* The variables of a member, except its name and the member list. */}}
+{{/* The variables of a voter or learner, except its name and role. Takes its headless Service. */}}
 {{- define "hearth.memberEnv" -}}
 - name: POD_NAMESPACE
   valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-- {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes:7080'}
-- {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes.$(POD_NAMESPACE).svc:8080'}
-- {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).{{ include "hearth.name" . }}-nodes.$(POD_NAMESPACE).svc:2379'}
+- {name: HEARTH_PEER_ADVERTISE, value: '$(HEARTH_NAME).{{ . }}:7080'}
+- {name: HEARTH_HTTP_ADVERTISE, value: '$(HEARTH_NAME).{{ . }}.$(POD_NAMESPACE).svc:8080'}
+- {name: HEARTH_ETCD_ADVERTISE, value: '$(HEARTH_NAME).{{ . }}.$(POD_NAMESPACE).svc:2379'}
 - {name: HEARTH_ETCD_LISTEN, value: '0.0.0.0:2379'}
 - {name: HEARTH_PEER_LISTEN, value: '0.0.0.0:7080'}
 - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
+{{- end }}
+
+{{/* The variables of a voter, except its name and the member list. */}}
+{{- define "hearth.voterEnv" -}}
+{{ include "hearth.memberEnv" (print (include "hearth.name" .) "-nodes") }}
 # Otherwise the loss of all volumes would give an empty cluster, whose backups would be the newest.
 - {name: HEARTH_BOOTSTRAP, value: manual}
 # Scaling down keeps the volumes, which a later pod of the same name gets.
@@ -216,6 +226,9 @@ env:
 {{- end }}
 {{- with .Values.restore.from }}
 - {name: HEARTH_BOOTSTRAP_BACKUP, value: {{ quote . }}}
+{{- end }}
+{{- if .Values.jobs.replicas }}
+- {name: HEARTH_NO_JOBS, value: 'true'}
 {{- end }}
 {{- end }}
 

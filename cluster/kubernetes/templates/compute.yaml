@@ -46,7 +46,7 @@ spec:
             - {name: HEARTH_COMPUTE_ONLY, value: 'true'}
             # The node follows the cluster's users and API tokens. The list is fixed, so that scaling
             # restarts no pod.
-            - {name: HEARTH_JOIN, value: {{ printf "%[1]s-0.%[1]s-nodes:7080,%[1]s-1.%[1]s-nodes:7080,%[1]s-2.%[1]s-nodes:7080" (include "hearth.name" .) | quote }}}
+            - {name: HEARTH_JOIN, value: {{ include "hearth.join" . }}}
             - {name: HEARTH_SECURITY_PEER_SECRET, value: /etc/hearth-credentials/peer.secret}
           {{- include "hearth.probes" . | nindent 10 }}
           resources: {{ toJson .Values.compute.resources }}

@@ -56,6 +56,10 @@ hash = "{{ print (repeat 64 "\\") $bytes | sha256sum }}"
 {{- $svc := print . "." $namespace ".svc" }}
 {{- $names = concat $names (list . (print . "." $namespace) $svc (print $svc "." $.Values.credentials.clusterDomain)) }}
 {{- end }}
+{{- if .Values.jobs.replicas }}
+{{- $learners := printf "*.%s-jobs.%s.svc" $name $namespace }}
+{{- $names = concat $names (list $learners (print $learners "." .Values.credentials.clusterDomain)) }}
+{{- end }}
 {{- $digest := join "," $names | sha256sum }}
 {{- $issued := dig "metadata" "annotations" "hearth/issued" "0" $old }}
 {{- $isCurrent := eq $digest (dig "metadata" "annotations" "hearth/names" "" $old) }}

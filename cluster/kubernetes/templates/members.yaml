@@ -84,7 +84,11 @@ kind: NetworkPolicy
 {{ include "hearth.metadata" (list . "") }}
 spec:
   podSelector:
+    {{- if .Values.jobs.replicas }}
+    matchExpressions: [{key: app.kubernetes.io/name, operator: In, values: [{{ $name }}, {{ $name }}-jobs]}]
+    {{- else }}
     matchLabels: {app.kubernetes.io/name: {{ $name }}}
+    {{- end }}
   policyTypes: [Ingress]
   ingress:
     - ports: [{port: http}, {port: etcd}{{ if .Values.app.enabled }}, {port: app}{{ end }}]
@@ -93,6 +97,10 @@ spec:
             matchLabels: {app.kubernetes.io/name: {{ $name }}}
         - podSelector:
             matchLabels: {app.kubernetes.io/name: {{ $name }}-compute}
+        {{- if .Values.jobs.replicas }}
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: {{ $name }}-jobs}
+        {{- end }}
       ports: [{port: peer}]
 {{- end }}
 ---
@@ -165,7 +173,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: HEARTH_INITIAL_CLUSTER
               valueFrom: {configMapKeyRef: {name: {{ $name }}-members, key: list}}
-            {{- include "hearth.memberEnv" . | nindent 12 }}
+            {{- include "hearth.voterEnv" . | nindent 12 }}
           {{- include "hearth.probes" . | nindent 10 }}
           resources: {{ toJson .Values.resources }}
           lifecycle:
@@ -176,17 +184,4 @@ spec:
                   - -c
                   - |
                     {{- .Files.Get "leave.sh" | trim | nindent 20 }}
-  volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata:
-        name: data
-        {{- range $field, $value := pick .Values.storage "labels" "annotations" }}
-        {{- if $value }}
-        {{ $field }}:
-          {{- range $key, $text := $value }}
-          {{ $key }}: {{ include "hearth.string" $text }}
-          {{- end }}
-        {{- end }}
-        {{- end }}
-      {{- include "hearth.claim" . | nindent 6 }}
+  {{- include "hearth.claimTemplates" . | nindent 2 }}

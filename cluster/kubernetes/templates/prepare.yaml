@@ -33,7 +33,7 @@ kind: ServiceAccount
       {{- include "hearth.nodeEnv" . | trim | nindent 6 }}
         - {name: HEARTH_NAME, value: {{ $name }}-0}
         - {name: HEARTH_INITIAL_CLUSTER, value: {{ include "hearth.members" . | quote }}}
-        {{- include "hearth.memberEnv" . | nindent 8 }}
+        {{- include "hearth.voterEnv" . | nindent 8 }}
       resources: {{ toJson .Values.hooks.resources }}
       command: [sh, -c]
       args:
@@ -50,7 +50,7 @@ kind: ServiceAccount
             {{- end }}
           fi
           report=$(hearthd --check-config 2>&1) || { echo "$report"; exit 1; }
-          for name in {{ keys (.Values.env | default dict) | sortAlpha | join " " }}; do
+          for name in {{ keys (.Values.env | default dict) | sortAlpha | join " " }}{{ if .Values.jobs.replicas }} HEARTH_NO_JOBS{{ end }}; do
             case $report in *"$name: unknown variable"*) echo "$report"; exit 1 ;; esac
           done
 {{- end }}

@@ -15,6 +15,9 @@
             [ "$(hearth --endpoints "$member" kv get helm-test)" = "$value" ]
           done
           hearth kv delete helm-test
+          {{- range until (int .Values.jobs.replicas) }}
+          hearth --endpoints https://{{ $name }}-jobs-{{ . }}.{{ $name }}-jobs.{{ $.Release.Namespace }}.svc:8080 health
+          {{- end }}
           {{- if .Values.compute.replicas }}
           hearth --endpoints https://{{ $name }}-compute:8080 health
           {{- end }}
