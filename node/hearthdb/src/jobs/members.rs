@@ -38,6 +38,7 @@ pub(crate) struct HealthReport {
 }
 
 /// A member, as this node sees it.
+#[derive(Default)]
 pub(super) struct MemberHealth {
     pub(super) name: String,
     pub(super) is_this_node: bool,

@@ -100,9 +100,8 @@ impl Singleton {
     /// Competes for the lock and runs the job, until the node stops.
     pub(super) async fn run(self, host: JobHost) {
         let job = &self.lock;
-        let spread = host.node.jobs.declared().map_or(&[][..], |own| &own.singleton_locks);
         let mut error_delay = ERROR_DELAY_MIN;
-        while let Some(mut tenure) = Tenure::acquire(&host, job, spread).await {
+        while let Some(mut tenure) = Tenure::acquire(&host, job).await {
             self.count_interruption(&host, &mut tenure).await;
             if must_wait(&host, &tenure.record).await {
                 Self::release(&host, tenure).await;

@@ -76,51 +76,36 @@ pub(super) struct Tenure {
 }
 
 impl Tenure {
-    /// Competes for `lock` until this node has it. Returns `None` when the node stops. The locks in
-    /// `spread` are kept on different nodes if possible.
-    pub(super) async fn acquire(host: &JobHost, lock: &str, spread: &[String]) -> Option<Self> {
+    /// Competes for `lock` until this node has it. Returns `None` when the node stops.
+    pub(super) async fn acquire(host: &JobHost, lock: &str) -> Option<Self> {
         loop {
-            let mut session = None;
-            let attempt =
-                host.stop.cancel(Self::try_acquire(host, lock, spread, &mut session)).await;
-            if let Some(session) = session {
-                session.close().await;
-            }
-            match attempt? {
+            let error = match host.stop.cancel(Self::try_acquire(host, lock)).await? {
                 Ok(Some(tenure)) => return Some(tenure),
-                Ok(None) => {}
-                Err(error) => {
-                    // A missing leader is logged elsewhere.
-                    if host.raft.leader_id().is_some()
-                        && host.node.jobs.log_throttle.should_log(lock)
-                    {
-                        tracing::warn!(
-                            job = lock,
-                            "cannot compete for the job; retrying: {error:#}"
-                        );
-                    }
-                    host.stop.cancel(sleep(RETRY_DELAY)).await?;
-                }
+                Ok(None) => continue,
+                Err(error) => error,
+            };
+            // A missing leader is logged elsewhere.
+            if host.raft.leader_id().is_some() && host.node.jobs.log_throttle.should_log(lock) {
+                tracing::warn!(job = lock, "cannot compete for the job; retrying: {error:#}");
             }
+            host.stop.cancel(sleep(RETRY_DELAY)).await?;
         }
     }
 
-    /// Returns `None` if another node was first. Unless it succeeds, the caller must close `unused`.
-    async fn try_acquire(
-        host: &JobHost,
-        lock: &str,
-        spread: &[String],
-        unused: &mut Option<Session>,
-    ) -> anyhow::Result<Option<Self>> {
+    /// Returns `None` if another node was first. After an error, the session expires.
+    async fn try_acquire(host: &JobHost, lock: &str) -> anyhow::Result<Option<Self>> {
         let JobHost { node, raft, .. } = host;
         raft.wait_for_leader().await?;
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         raft.linearizable_view().await?;
         let started_ms = Some(*node.jobs.started_ms.get_or_init(|| raft.now_ms()));
-        placement::wait_for_turn(host, lock, spread).await?;
-        let session = unused.insert(Session::open(host).await?);
-        let Some(fence) = session.try_lock(lock, &node.name).await? else { return Ok(None) };
+        placement::wait_for_turn(host, lock).await?;
+        let session = Session::open(host).await?;
+        let Some(fence) = session.try_lock(lock, &node.name).await? else {
+            session.close().await;
+            return Ok(None);
+        };
         // Only now is this node certain to have applied the name.
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         let store = host.store(Some(fence));
@@ -129,7 +114,7 @@ impl Tenure {
         record.holder_started_ms = started_ms;
         let holder = Holder { node: node.name.clone(), session: session.id, started_ms };
         let key = RECORDS.key(lock);
-        Ok(unused.take().map(|session| Self { session, store, previous, record, key, holder }))
+        Ok(Some(Self { session, store, previous, record, key, holder }))
     }
 
     /// Records that the job runs here.

@@ -22,38 +22,22 @@ pub const INTERRUPTED_LOCK: &str = "hearth/workers/interrupted";
 const SEARCH_STEPS_MAX: usize = 64;
 
 /// The name and the help of a gauge, and its value for a status.
-type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<u64>);
+type Gauge<T, V> = (&'static str, &'static str, fn(&T) -> V);
 
-const QUEUE_GAUGES: [Gauge<QueueStatus>; 8] = [
-    ("hearth_queue_paused", "1 if the queue is paused, and 0 otherwise.", |queue| {
-        Some(queue.paused.into())
+const QUEUE_GAUGES: [Gauge<QueueStatus, u64>; 8] = [
+    ("hearth_queue_paused", "1 if the queue is paused, or else 0.", |queue| queue.paused.into()),
+    ("hearth_queue_waiting_jobs", "Number of due or delayed jobs.", |queue| queue.waiting),
+    ("hearth_queue_scheduled_jobs", "Number of jobs for a time.", |queue| queue.scheduled),
+    ("hearth_queue_running_jobs", "Number of claimed jobs.", |queue| queue.running),
+    ("hearth_queue_interrupted_jobs", "Number of jobs whose node died.", |queue| queue.interrupted),
+    ("hearth_queue_retrying_jobs", "Number of jobs in their backoff.", |queue| queue.retrying),
+    ("hearth_queue_failed_jobs", "Number of jobs without attempts left.", |queue| queue.failed),
+    ("hearth_queue_overdue_seconds", "Time since the oldest pending job became due.", |queue| {
+        queue.overdue_ms / 1000
     }),
-    ("hearth_queue_waiting_jobs", "Number of jobs that are due or delayed.", |queue| {
-        Some(queue.waiting)
-    }),
-    ("hearth_queue_scheduled_jobs", "Number of jobs that wait for their time.", |queue| {
-        Some(queue.scheduled)
-    }),
-    ("hearth_queue_running_jobs", "Number of jobs that a worker has claimed.", |queue| {
-        Some(queue.running)
-    }),
-    ("hearth_queue_interrupted_jobs", "Number of jobs whose node has died.", |queue| {
-        Some(queue.interrupted)
-    }),
-    ("hearth_queue_retrying_jobs", "Number of jobs that wait for a backoff.", |queue| {
-        Some(queue.retrying)
-    }),
-    ("hearth_queue_failed_jobs", "Number of jobs without attempts left.", |queue| {
-        Some(queue.failed)
-    }),
-    (
-        "hearth_queue_overdue_seconds",
-        "Time since the oldest job that is not running became due, or 0.",
-        |queue| Some(queue.overdue_ms / 1000),
-    ),
 ];
 
-const SCHEDULE_GAUGES: [Gauge<ScheduleStatus>; 3] = [
+const SCHEDULE_GAUGES: [Gauge<ScheduleStatus, Option<u64>>; 3] = [
     (
         "hearth_schedule_last_slot_timestamp_seconds",
         "The latest slot that has had a job.",
@@ -185,7 +169,7 @@ impl Jobs {
             self.active.with_label_values(&[lock]).set((node.as_deref() == Some(own_name)).into());
         }
         for (gauges, (.., value)) in self.queue_gauges.iter().zip(QUEUE_GAUGES) {
-            replace_series(gauges, queues.iter().map(|queue| (&queue.name, value(queue))));
+            replace_series(gauges, queues.iter().map(|queue| (&queue.name, Some(value(queue)))));
         }
         let schedules = self.schedules.lock();
         for (gauges, (.., value)) in self.schedule_gauges.iter().zip(SCHEDULE_GAUGES) {
@@ -224,7 +208,7 @@ fn held_locks<'a>(view: &'a State, prefix: &'a str) -> impl Iterator<Item = &'a 
 }
 
 /// Returns the name of the node that runs the job with this lock.
-pub fn holder(view: &State, lock: &str) -> Option<String> {
+fn holder(view: &State, lock: &str) -> Option<String> {
     view.job_holding(lock).map(|entry| String::from_utf8_lossy(entry.request.value).into_owned())
 }
 

@@ -284,11 +284,7 @@ impl Dispatcher {
                     self.report(id, outcome, error);
                 }
                 for (job, row) in batch.claims {
-                    self.start(
-                        job,
-                        row,
-                        turn.clone().filter(|_| job.state == JobState::Interrupted),
-                    );
+                    self.start(job, row, turn.as_ref());
                 }
             }
             Err(error) if error.code() == Code::LockLost => return Err(error),
@@ -301,7 +297,8 @@ impl Dispatcher {
         Ok(())
     }
 
-    fn start(&mut self, location: JobLocation, row: JobRow, turn: Option<Turn>) {
+    fn start(&mut self, location: JobLocation, row: JobRow, turn: Option<&Turn>) {
+        let turn = turn.filter(|_| location.state == JobState::Interrupted).cloned();
         let id = location.id;
         let JobRow { attempts: attempt, scheduled_at_ms, payload, .. } = row;
         let QueueOptions { name: queue, timeout: time_max, .. } = self.queue;

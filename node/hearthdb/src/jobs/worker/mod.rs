@@ -158,11 +158,10 @@ impl Worker {
 
     /// Competes for the queue and runs its jobs, until the node stops and they have ended.
     pub(super) async fn run(self, host: JobHost) {
-        let spread = host.node.jobs.declared().map_or(&[][..], |own| &own.queue_locks);
         let worker = Arc::new(self);
         // A node may get the queue back while the jobs of its earlier tenure still run.
         let mut tenures = JoinSet::new();
-        while let Some(tenure) = Tenure::acquire(&host, &worker.lock(), spread).await {
+        while let Some(tenure) = Tenure::acquire(&host, &worker.lock()).await {
             while tenures.try_join_next().is_some() {}
             tenures.spawn(Arc::clone(&worker).serve(host.clone(), tenure));
         }
@@ -198,13 +197,14 @@ impl Worker {
         let (hand_over, handed_over) = watch::channel(false);
         let (offer, turn) = watch::channel(None);
         let dispatcher = Dispatcher::new(Arc::clone(self), host, tenure, store, turn);
-        tokio::select! {
-            ended = watchdog::run_job(&host.node, dispatcher.run(handed_over)) => {
-                ended.map_err(|error| anyhow!(error)).inspect_err(|_| host.node.jobs.count_failure(&self.lock()))
-            }
-            overrun = self.hand_over(host, tenure, hand_over) => Err(overrun),
+        let ended = tokio::select! {
+            ended = watchdog::run_job(&host.node, dispatcher.run(handed_over)) => ended,
+            overrun = self.hand_over(host, tenure, hand_over) => return Err(overrun),
             never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
-        }
+        };
+        ended
+            .map_err(|error| anyhow!(error))
+            .inspect_err(|_| host.node.jobs.count_failure(&self.lock()))
     }
 
     /// Releases the queue once another node should have it. Returns when all attempts should have ended.
