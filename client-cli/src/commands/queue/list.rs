@@ -47,10 +47,14 @@ pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Re
     for QueueStatus { name, interrupted_reason, .. } in queues {
         if let Some(reason) = interrupted_reason {
             output.line(&escape_control_chars(&format!(
-                "the interrupted jobs of {name} wait for {reason}. They may have ended a node. To run \
-                 them anyway: hearth queue retry {name} --all --state interrupted"
+                "the interrupted jobs of {name} wait for {reason}. One of them may have crashed its \
+                 node. To run them even if that costs the quorum: hearth queue retry {name} --all \
+                 --state interrupted"
             )))?;
         }
+    }
+    if queues.iter().any(|queue| queue.node.is_none()) {
+        output.line("a worker needs a running node that declares it, and does not have no_jobs")?;
     }
     Ok(())
 }

@@ -93,11 +93,11 @@ pub(super) async fn query_members(raft: &RaftStore) -> Vec<MemberHealth> {
     join_all(Vec::from_iter(members)).await
 }
 
-/// Returns whether this node may run what may have ended another.
+/// Returns whether this node may run a job that is suspected of crashing nodes.
 ///
 /// A learner may. A voter may if it is *spare*: the quorum would survive its death, or every voter is
 /// healthy, so that waiting gains nothing. While a node is blocked, the last one that serves may not.
-pub(super) async fn can_spare_this_node(raft: &RaftStore) -> bool {
+pub(super) async fn can_lose_this_node(raft: &RaftStore) -> bool {
     is_spare(&query_members(raft).await)
 }
 

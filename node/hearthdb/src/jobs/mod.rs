@@ -6,28 +6,28 @@
 //! enqueues, and needs no lock.
 //!
 //! # When a node dies
-//! A job shares its process with the store, so one that exhausts the memory ends a voter. If it then ran
+//! A job shares its process with the store, so one that exhausts the memory crashes a voter. If it then ran
 //! on the next voter, it would take the quorum. But nothing tells such a death from `kill -9`, a pause or a
 //! partition, so the rule does not ask for the cause: **a lock moves when its session ends, and whatever
 //! was running under it is *interrupted*.** As in River and Oban, that counts against the job, and never
 //! against its queue.
 //!
-//! Suppose that the upload X ends n1, one of three voters, while the upload Y runs beside it:
+//! Suppose that the upload X crashes n1, one of three voters, while the upload Y runs beside it:
 //!
 //! | Time | Event |
 //! |---|---|
 //! | 5 s | The session of n1 expires, and its queues move. Those that were idle continue at once. |
-//! | 5 s | n2 records X and Y as interrupted. No voter is [spare](members::can_spare_this_node), so they wait. |
+//! | 5 s | n2 records X and Y as interrupted. No voter is [spare](members::can_lose_this_node), so they wait. |
 //! | 35 s | The queue starts fresh jobs again. It has waited, because they may share the bug. |
-//! | n1 is back | X and Y run on n2, while no other queue runs an interrupted job. X ends n2. |
-//! | n2 is back | Each now runs beside no other interrupted job, so Y completes. X ends n3, and has failed. |
+//! | n1 is back | X and Y run on n2, while no other queue runs an interrupted job. X crashes n2. |
+//! | n2 is back | Each now runs beside no other interrupted job, so Y completes. X crashes n3, and has failed. |
 //!
 //! A singleton has no fresh work to turn to. It waits as a queue does, and backs off instead of failing.
 //!
 //! A node that stops, or that the [`watchdog`] finds blocked, interrupts nothing. It drops its singletons,
 //! and releases the locks of its queues. It keeps their sessions, so that its attempts can still commit.
 //!
-//! **Known shortcoming.** Singletons and fresh jobs can still end one voter after another. Only the setting
+//! **Known shortcoming.** Singletons and fresh jobs can still crash one voter after another. Only the setting
 //! `no_jobs` on every voter excludes that.
 //!
 //! These modules and `app` import each other, so that each method of `App` is beside its implementation.
@@ -100,6 +100,7 @@ impl Jobs {
             });
         }
         if !options.runs_jobs {
+            tracing::info!("no_jobs is set, so this node runs no worker and no singleton");
             singletons.clear();
             workers.clear();
         }

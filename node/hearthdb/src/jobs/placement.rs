@@ -1,6 +1,6 @@
 //! Chooses the node that takes over a job whose lock is free.
 //!
-//! Each node ranks the members, and waits one turn for each that is ahead of it. If the nodes disagree,
+//! Each node ranks the members, and waits a little for each that is ahead of it. If the nodes disagree,
 //! or the first one fails, the job only starts later or elsewhere.
 
 use std::time::Duration;
@@ -11,10 +11,10 @@ use tokio::time::sleep;
 
 use crate::jobs::JobHost;
 use crate::jobs::members::{MemberHealth, is_learner, query_members};
-use crate::jobs::tenure::JobRecord;
+use crate::jobs::tenure::HolderRecord;
 
 /// Enough for a node to query the members, of which one may be down, and to take the lock.
-const TURN: Duration = Duration::from_secs(2);
+const RANK_DELAY: Duration = Duration::from_secs(2);
 
 /// Waits until `lock` is free, and the nodes that are ahead of this one have not taken it.
 pub(super) async fn wait_for_turn(host: &JobHost, lock: &str) -> anyhow::Result<()> {
@@ -35,7 +35,7 @@ pub(super) async fn wait_for_turn(host: &JobHost, lock: &str) -> anyhow::Result<
 /// Waits until this node is a voter, and a learner could take `lock`.
 pub(super) async fn wait_for_learner(raft: &RaftStore, lock: &str) {
     loop {
-        sleep(TURN).await;
+        sleep(RANK_DELAY).await;
         let has_learners = raft.local_members().iter().any(|(_, _, is_voter)| !is_voter);
         if has_learners && !is_learner(raft) {
             let mut members = query_members(raft).await;
@@ -61,12 +61,12 @@ async fn wait_until(raft: &RaftStore, lock: &str, holds: impl Fn() -> bool) -> a
 }
 
 async fn wait_for_others(host: &JobHost, lock: &str) -> anyhow::Result<()> {
-    let previous = JobRecord::read(&host.store(None), lock).await?.holder_started_ms;
+    let previous = HolderRecord::read(&host.store(None), lock).await?.holder_started_ms;
     let members = query_members(&host.raft).await;
     let position = host.node.jobs.declared_locks().position(|declared| declared == lock);
     let ranking = rank(&members, lock, position.unwrap_or(0), previous);
     let ahead = ranking.iter().take_while(|name| **name != host.node.name).count();
-    sleep(TURN.saturating_mul(ahead.try_into().unwrap_or(u32::MAX))).await;
+    sleep(RANK_DELAY.saturating_mul(ahead.try_into().unwrap_or(u32::MAX))).await;
     if host.node.is_stopping() {
         return std::future::pending().await;
     }

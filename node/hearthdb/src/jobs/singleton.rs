@@ -12,9 +12,9 @@ use hearthdb_store::Store;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::app::App;
-use crate::jobs::members::can_spare_this_node;
+use crate::jobs::members::can_lose_this_node;
 use crate::jobs::session::{CLOSE_TIMEOUT, LEASE};
-use crate::jobs::tenure::{JobRecord, RECORDS, Tenure};
+use crate::jobs::tenure::{HolderRecord, RECORDS, Tenure};
 use crate::jobs::{JobHost, RETRY_DELAY, SPARE_WAIT_MS_MAX, watchdog};
 
 /// The delay after an error. It doubles while the job keeps failing on this node.
@@ -142,7 +142,10 @@ impl Singleton {
         tracing::info!(job = self.lock, "the job runs on this node");
         let start = Arc::clone(&self.start);
         let store = tenure.store.clone();
-        if let Err(error) = watchdog::run_job(&host.node, async move { start(store).await }).await {
+        if let Err(error) =
+            watchdog::run_on_application_runtime(&host.node, async move { start(store).await })
+                .await
+        {
             return Ok(error);
         }
         tenure.record_end().await?;
@@ -172,7 +175,7 @@ impl Singleton {
             job = self.lock,
             node = previous.node,
             interruptions = record.interruptions,
-            "the singleton was interrupted, and may have ended its node. It backs off for {} s, and \
+            "the singleton was interrupted, and may have crashed its node. It backs off for {} s, and \
              waits up to {} s for a spare voter. To start it now, run hearth kv delete {}",
             backoff_ms(record.interruptions) / 1000,
             SPARE_WAIT_MS_MAX / 1000,
@@ -185,7 +188,9 @@ impl Singleton {
         loop {
             sleep(RETRY_DELAY).await;
             // The attempt to take the lock reports an error.
-            let Ok(record) = JobRecord::read(&host.store(None), &self.lock).await else { return };
+            let Ok(record) = HolderRecord::read(&host.store(None), &self.lock).await else {
+                return;
+            };
             if !must_wait(host, &record).await {
                 return;
             }
@@ -193,10 +198,10 @@ impl Singleton {
     }
 }
 
-async fn must_wait(host: &JobHost, record: &JobRecord) -> bool {
+async fn must_wait(host: &JobHost, record: &HolderRecord) -> bool {
     let waited_ms = host.raft.now_ms().saturating_sub(record.interrupted_at_ms);
     waited_ms < backoff_ms(record.interruptions)
-        || waited_ms < SPARE_WAIT_MS_MAX && !can_spare_this_node(&host.raft).await
+        || waited_ms < SPARE_WAIT_MS_MAX && !can_lose_this_node(&host.raft).await
 }
 
 fn backoff_ms(interruptions: u32) -> u64 {

@@ -13,13 +13,13 @@ use crate::jobs::session::Session;
 use crate::jobs::{JobHost, RETRY_DELAY, placement};
 
 /// By the name of the lock.
-pub(super) const RECORDS: Table<JobRecord> = Table::new(JOB_RECORD_PREFIX);
+pub(super) const RECORDS: Table<HolderRecord> = Table::new(JOB_RECORD_PREFIX);
 const OTHER_APPLICATION: &str = "the cluster has the name of another application";
 
 /// Only the holder of the lock writes it.
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct JobRecord {
+pub(super) struct HolderRecord {
     /// The latest holder. A singleton removes it when it ends.
     running: Option<Holder>,
     /// The [start](crate::jobs::members::HealthReport::started_ms) of the latest holder's process.
@@ -30,7 +30,7 @@ pub(super) struct JobRecord {
     pub(super) interrupted_at_ms: u64,
 }
 
-impl JobRecord {
+impl HolderRecord {
     pub(super) async fn read(store: &Store, lock: &str) -> anyhow::Result<Self> {
         match store.get(RECORDS.key(lock)).await {
             Ok(entry) => Ok(entry.map(|entry| entry.value).unwrap_or_default()),
@@ -69,9 +69,9 @@ pub(super) struct Tenure {
     pub(super) store: Store,
     /// The holder that the record named.
     pub(super) previous: Option<Holder>,
-    /// It names no holder.
-    pub(super) record: JobRecord,
-    key: Key<JobRecord>,
+    /// The record without its holder, as [`Tenure::record_end`] writes it.
+    pub(super) record: HolderRecord,
+    key: Key<HolderRecord>,
     holder: Holder,
 }
 
@@ -109,7 +109,7 @@ impl Tenure {
         // Only now is this node certain to have applied the name.
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         let store = host.store(Some(fence));
-        let mut record = JobRecord::read(&store, lock).await?;
+        let mut record = HolderRecord::read(&store, lock).await?;
         let previous = record.running.take();
         record.holder_started_ms = started_ms;
         let holder = Holder { node: node.name.clone(), session: session.id, started_ms };
@@ -119,7 +119,8 @@ impl Tenure {
 
     /// Records that the job runs here.
     pub(super) async fn record_start(&self) -> anyhow::Result<()> {
-        self.write(&JobRecord { running: Some(self.holder.clone()), ..self.record.clone() }).await
+        self.write(&HolderRecord { running: Some(self.holder.clone()), ..self.record.clone() })
+            .await
     }
 
     /// Records that the job runs nowhere.
@@ -127,7 +128,7 @@ impl Tenure {
         self.write(&self.record).await
     }
 
-    async fn write(&self, record: &JobRecord) -> anyhow::Result<()> {
+    async fn write(&self, record: &HolderRecord) -> anyhow::Result<()> {
         match self.store.put(&self.key, record).await.map(drop) {
             // This happens below feature level 11. The job may be the one that deletes data.
             Err(error) if error.code() == Code::StorageFull => {

@@ -32,7 +32,7 @@ pub(super) async fn observe<F: Future>(progress: Progress, task: F) -> F::Output
 }
 
 /// Runs `job` on the application's runtime, and returns its error or panic. Dropping this aborts it.
-pub(super) async fn run_job(
+pub(super) async fn run_on_application_runtime(
     node: &NodeState,
     job: impl Future<Output = hearthdb_store::Result<()>> + Send + 'static,
 ) -> Result<(), String> {

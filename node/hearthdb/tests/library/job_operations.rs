@@ -76,7 +76,7 @@ async fn clients_see_the_jobs_but_cannot_interfere() {
         assert!(api.send("PUT /v1/kv/a", &[("if-fence", &fence)], "").await.has_code("forbidden"));
     }
 
-    let overdue = format!("zombie/waiting/{:020}/{}", 0, hearth::Id::new());
+    let overdue = format!("zombie/waiting/{:020}/{}", 1, hearth::Id::new());
     for name in ["junk", "not a name/", "zombie/waiting/", &overdue] {
         store.put(JOB_ROWS.key(name), &json!({})).await.unwrap();
     }

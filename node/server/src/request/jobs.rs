@@ -11,7 +11,7 @@ use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
 use hearthdb_raft::{KeyRange, RaftStore, State};
-use hearthdb_store::queue::layout::{JobState, QueueKeys};
+use hearthdb_store::queue::layout::{JobState, QueueKeys, RELEASED_DUE_MS};
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 
@@ -31,7 +31,7 @@ const QUEUE_GAUGES: [Gauge<QueueStatus, u64>; 8] = [
     ("hearth_queue_running_jobs", "Number of claimed jobs.", |queue| queue.running),
     ("hearth_queue_interrupted_jobs", "Number of jobs whose node died.", |queue| queue.interrupted),
     ("hearth_queue_retrying_jobs", "Number of jobs in their backoff.", |queue| queue.retrying),
-    ("hearth_queue_failed_jobs", "Number of jobs without attempts left.", |queue| queue.failed),
+    ("hearth_queue_failed_jobs", "Number of jobs that failed for good.", |queue| queue.failed),
     ("hearth_queue_overdue_seconds", "Time since the oldest pending job became due.", |queue| {
         queue.overdue_ms / 1000
     }),
@@ -228,7 +228,8 @@ fn queue_status(view: &State, name: &str, now_ms: u64, wall_ms: u64) -> QueueSta
     let count = |state| view.count_client_keys(&state_range(keys, state));
     let overdue_ms = |state, now_ms: u64| {
         let mut rows = view.range(&state_range(keys, state)).take(SEARCH_STEPS_MAX);
-        let oldest = rows.find_map(|(key, _)| keys.parse(key));
+        let oldest =
+            rows.find_map(|(key, _)| keys.parse(key).filter(|job| job.due_ms != RELEASED_DUE_MS));
         oldest.map_or(0, |job| now_ms.saturating_sub(job.due_ms))
     };
     let node = holder(view, &keys.lock());

@@ -6,7 +6,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 
 use crate::backend::KeyRange;
-use crate::queue::layout::{JobLocation, JobRow, JobState, QueueKeys};
+use crate::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
 use crate::read::{continue_list, first_page};
 use crate::{Code, Error, Result, Store, Table};
 
@@ -51,6 +51,7 @@ impl Store {
             // Only the worker decides that a row is invalid, because it may be a later version.
             let row = JobRow::decode(&json).ok();
             let due_ms = match row.as_ref().and_then(|row| row.failed_at_ms) {
+                _ if job.state == JobState::Interrupted => RELEASED_DUE_MS,
                 Some(failed_at_ms) => failed_at_ms,
                 None => tx.cluster_clock().await?.clock_ms,
             };

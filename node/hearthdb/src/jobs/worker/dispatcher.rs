@@ -6,7 +6,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::iter::successors;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::BoxError;
@@ -14,7 +14,9 @@ use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
 use hearthdb_server::request::application_health::Progress;
 use hearthdb_server::request::jobs::state_range;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys};
+use hearthdb_store::queue::layout::{
+    EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS,
+};
 use hearthdb_store::{Code, Error, Id, Result, Store};
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
@@ -22,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::Instrument;
 
 use crate::jobs::leader_clock::LeaderClock;
-use crate::jobs::members::can_spare_this_node;
+use crate::jobs::members::can_lose_this_node;
 use crate::jobs::tenure::{Holder, Tenure};
 use crate::jobs::worker::Worker;
 use crate::jobs::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
@@ -77,7 +79,6 @@ pub(super) struct Dispatcher {
     /// Until this time on the cluster clock, jobs start only if this node is spare.
     spare_wait_end_ms: u64,
     retry_delay: Duration,
-    invalid_key_warning: Once,
 }
 
 impl Dispatcher {
@@ -105,7 +106,6 @@ impl Dispatcher {
             claimants: HashMap::new(),
             spare_wait_end_ms: 0,
             retry_delay: RETRY_DELAY_MIN,
-            invalid_key_warning: Once::new(),
         }
     }
 
@@ -186,27 +186,29 @@ impl Dispatcher {
         let mut taken = HashSet::from_iter(running.chain(self.ended.iter().map(|(job, _)| job.id)));
         let own_jobs = taken.len();
         let mut steps = self.find_orphans(view, &mut taken).await;
-        if self.raft.now_ms() < self.spare_wait_end_ms {
-            if !steps.is_empty() || !can_spare_this_node(&self.raft).await {
-                return (steps, POLL_INTERVAL);
-            }
+        let now_ms = self.raft.now_ms();
+        if now_ms < self.spare_wait_end_ms
+            && steps.is_empty()
+            && can_lose_this_node(&self.raft).await
+        {
             self.spare_wait_end_ms = 0;
         }
+        // Meanwhile, only the jobs that an operator has released are due.
+        let awaits_spare = now_ms < self.spare_wait_end_ms;
         let jobs_elsewhere = taken.len() - own_jobs - steps.len();
         let interruptions = self.running.values().map(|attempt| attempt.job.interruptions());
         let planner = Planner {
             view,
             keys: QueueKeys(self.queue.name),
-            now_ms: self.raft.now_ms(),
-            wall_ms,
-            turn: has_turn.then(|| interruptions.max().unwrap_or(0)),
-            invalid_key_warning: &self.invalid_key_warning,
+            now_ms: if awaits_spare { RELEASED_DUE_MS } else { now_ms },
+            wall_ms: wall_ms.filter(|_| !awaits_spare),
+            interruptions_running: has_turn.then(|| interruptions.max().unwrap_or(0)),
         };
         let (claims, wait) =
             planner.claims(taken, self.free_slots().saturating_sub(jobs_elsewhere));
         steps.extend(claims);
-        // The watch does not show the end of another worker's session.
-        (steps, if jobs_elsewhere > 0 { wait.min(POLL_INTERVAL) } else { wait })
+        // The watch does not show the end of another worker's session, or the return of a voter.
+        (steps, if jobs_elsewhere > 0 || awaits_spare { wait.min(POLL_INTERVAL) } else { wait })
     }
 
     /// Adds all claimed jobs to `taken`, and returns the steps for those that no worker runs.
@@ -232,8 +234,9 @@ impl Dispatcher {
             };
             self.claimants.insert((job.id, revision), worker);
             let is_interrupted = match (worker, &self.previous) {
-                // Release 0.6.0 leaves the first kind. The second is a claim with an unknown outcome.
+                // Release 0.6.0 has cancelled the attempt at a shutdown.
                 (None, _) => false,
+                // The claim had an unknown outcome, so its handler never started.
                 (Some(session), _) if session == self.session => false,
                 (Some(session), _) if view.job_holding(&keys.worker_lock(session)).is_some() => {
                     continue;
@@ -353,7 +356,7 @@ impl Dispatcher {
                 tracing::warn!(queue, %job, error, "an attempt failed; the job will run again");
             }
             Outcome::Interrupted => {
-                tracing::warn!(queue, %job, error, "a job was interrupted; it needs a spare voter");
+                tracing::warn!(queue, %job, error, "a job was interrupted. See hearth status");
             }
             Outcome::Superseded => {
                 tracing::warn!(queue, %job, error, "an attempt failed; its job was replaced or cancelled");

@@ -35,7 +35,8 @@ impl Job {
     }
 
     /// Returns a store that acts as the application. Its writes stay if the attempt fails, so the next
-    /// one repeats them. They fail with [`Code::LockLost`] once another node has taken over the queue.
+    /// one repeats them. They fail with [`Code::LockLost`] once this node's session has ended, as in a
+    /// partition.
     pub fn store(&self) -> Store {
         self.store.clone()
     }
@@ -47,7 +48,7 @@ impl Job {
     /// of the handler is only logged.
     ///
     /// # Errors
-    /// Also fails with [`Code::LockLost`] if this attempt has ended, or another node has taken over.
+    /// Also fails with [`Code::LockLost`] if this attempt, or this node's session, has ended.
     pub async fn transact<R, E, F>(self, body: F) -> Result<R, E>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,

@@ -171,7 +171,8 @@ impl Worker {
     async fn serve(self: Arc<Self>, host: JobHost, tenure: Tenure) {
         let shutdown_deadline = async {
             host.stop.wait().await;
-            sleep(self.drain_timeout() / 2 + self.shutdown_timeout / 2).await;
+            // The other half of the reserve is for closing the session.
+            sleep(self.drain_timeout() + (self.shutdown_timeout - self.drain_timeout()) / 2).await;
         };
         let ended = tokio::select! {
             biased;
@@ -198,7 +199,7 @@ impl Worker {
         let (offer, turn) = watch::channel(None);
         let dispatcher = Dispatcher::new(Arc::clone(self), host, tenure, store, turn);
         let ended = tokio::select! {
-            ended = watchdog::run_job(&host.node, dispatcher.run(handed_over)) => ended,
+            ended = watchdog::run_on_application_runtime(&host.node, dispatcher.run(handed_over)) => ended,
             overrun = self.hand_over(host, tenure, hand_over) => return Err(overrun),
             never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
         };

@@ -25,30 +25,14 @@ pub(super) struct Planner<'a> {
     /// The leader's wall clock, if it is needed and known.
     pub(super) wall_ms: Option<u64>,
     /// If the queue has the turn, the highest number of interruptions among the jobs that run in it.
-    pub(super) turn: Option<u64>,
-    pub(super) invalid_key_warning: &'a Once,
+    pub(super) interruptions_running: Option<u64>,
 }
 
-/// The jobs that are taken, and the hashes of their keys.
-#[derive(Default)]
-struct Taken {
-    ids: HashSet<Id>,
-    key_hashes: HashSet<u32>,
-}
+/// Jobs exclude each other if this is equal: the hash of their key, or else their ID.
+type Exclusion = Result<u32, Id>;
 
-impl Taken {
-    fn excludes(&self, id: Id) -> bool {
-        self.ids.contains(&id)
-            || id.job_key_hash().is_some_and(|hash| self.key_hashes.contains(&hash))
-    }
-
-    /// Returns whether the job may start beside the earlier ones.
-    fn insert(&mut self, id: Id) -> bool {
-        let is_free = !self.excludes(id);
-        self.ids.insert(id);
-        self.key_hashes.extend(id.job_key_hash());
-        is_free
-    }
+fn exclusion(id: Id) -> Exclusion {
+    id.job_key_hash().ok_or(id)
 }
 
 impl Planner<'_> {
@@ -57,13 +41,12 @@ impl Planner<'_> {
         if is_paused(self.view, self.keys) {
             return (Vec::new(), POLL_INTERVAL);
         }
-        let key_hashes = claimed.iter().filter_map(|id| id.job_key_hash()).collect();
-        let mut taken = Taken { ids: claimed, key_hashes };
+        let mut taken = HashSet::from_iter(claimed.into_iter().map(exclusion));
         let claims_max = free_slots.min(BATCH_ROWS_MAX);
         let mut jobs = self.interrupted_jobs(&taken, claims_max);
         let (due, wait) = self.due_jobs(&taken, claims_max);
         jobs.extend(due);
-        let jobs = jobs.into_iter().filter(|job| taken.insert(job.id)).take(claims_max);
+        let jobs = jobs.into_iter().filter(|job| taken.insert(exclusion(job.id))).take(claims_max);
         let steps = jobs.map(|job| (job, Action::Start)).collect();
         // The watch does not show the beginning of a turn.
         let awaits_turn = self.jobs(JobState::Interrupted).next().is_some();
@@ -72,9 +55,10 @@ impl Planner<'_> {
 
     /// Returns the interrupted jobs that may start: those with one interruption together, and then each
     /// of the others alone, so that one bad job does not fail the rest.
-    fn interrupted_jobs(&self, taken: &Taken, limit: usize) -> Vec<JobLocation> {
-        let Some(running @ (0 | 1)) = self.turn else { return Vec::new() };
-        let jobs = self.jobs(JobState::Interrupted).filter(|job| !taken.excludes(job.id));
+    fn interrupted_jobs(&self, taken: &HashSet<Exclusion>, limit: usize) -> Vec<JobLocation> {
+        let Some(running @ (0 | 1)) = self.interruptions_running else { return Vec::new() };
+        let jobs =
+            self.jobs(JobState::Interrupted).filter(|job| !taken.contains(&exclusion(job.id)));
         let (together, mut alone): (Vec<_>, Vec<_>) =
             jobs.take(limit).partition(|job| job.interruptions() == 1);
         alone.truncate(1);
@@ -82,7 +66,7 @@ impl Planner<'_> {
     }
 
     /// Returns up to `limit` due jobs of each state, most overdue first, and the time until the next.
-    fn due_jobs(&self, taken: &Taken, limit: usize) -> (Vec<JobLocation>, Duration) {
+    fn due_jobs(&self, taken: &HashSet<Exclusion>, limit: usize) -> (Vec<JobLocation>, Duration) {
         let mut due = Vec::new();
         let mut wait = WAIT_MAX;
         for (state, now_ms, wait_max) in [
@@ -90,7 +74,9 @@ impl Planner<'_> {
             (JobState::Retrying, Some(self.now_ms), WAIT_MAX),
             (JobState::Scheduled, self.wall_ms, leader_clock::SLEEP_MAX),
         ] {
-            for job in self.jobs(state).filter(|job| !taken.excludes(job.id)).take(limit) {
+            for job in
+                self.jobs(state).filter(|job| !taken.contains(&exclusion(job.id))).take(limit)
+            {
                 let Some(now_ms) = now_ms else {
                     wait = wait.min(leader_clock::READING_TTL);
                     break;
@@ -110,7 +96,8 @@ impl Planner<'_> {
         self.view.range(&state_range(self.keys, state)).filter_map(|(key, _)| {
             let job = self.keys.parse(key);
             if job.is_none() {
-                self.invalid_key_warning.call_once(|| {
+                static WARNING: Once = Once::new();
+                WARNING.call_once(|| {
                     let key = key.escape_ascii();
                     tracing::warn!(%key, "this key in a queue is not that of a job. Delete it");
                 });

@@ -1,6 +1,6 @@
 //! The turn of a queue to run its interrupted jobs.
 //!
-//! One lock covers all queues, so that two bad jobs cannot end two voters at once. The lock of a node that
+//! One lock covers all queues, so that two bad jobs cannot crash two voters at once. The lock of a node that
 //! dies lasts until its session expires. The next queue then finds that no voter is spare.
 
 use std::convert::Infallible;
@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::jobs::POLL_INTERVAL;
-use crate::jobs::members::can_spare_this_node;
+use crate::jobs::members::can_lose_this_node;
 use crate::jobs::session::Session;
 
 /// The permission to start interrupted jobs. The lock is held for as long as a clone exists.
@@ -38,13 +38,13 @@ pub(super) async fn offer(
     let is_free = || raft.unchecked_view().job_holding(INTERRUPTED_LOCK).is_none();
     loop {
         sleep(POLL_INTERVAL).await;
-        if !(is_wanted() && is_free() && can_spare_this_node(raft).await) {
+        if !(is_wanted() && is_free() && can_lose_this_node(raft).await) {
             continue;
         }
         match session.try_lock(INTERRUPTED_LOCK, keys.0).await {
             Ok(Some(_)) => {
                 let turn = Turn::default();
-                while is_wanted() && can_spare_this_node(raft).await {
+                while is_wanted() && can_lose_this_node(raft).await {
                     offered.send_replace(Some(turn.clone()));
                     sleep(POLL_INTERVAL).await;
                 }

@@ -56,14 +56,14 @@ async fn only_the_interrupted_jobs_wait_for_a_spare_voter() {
     write(&store, |tx| _ = tx.enqueue(JOBS, &3).key("k")).await.unwrap();
     write(&store, |tx| _ = tx.enqueue(OTHER, &4)).await.unwrap();
     attempts.expect(4, 1).await;
-    cluster.advance_clock(SPARE_WAIT).await.unwrap();
-    attempts.expect(3, 1).await;
-    wait_for_reason(&cluster, survivor, "q", 2, "a spare voter").await;
-
     let (job, _) = store.jobs("q", JobState::Interrupted).try_next().await.unwrap().unwrap();
     assert!(store.retry_job("q", job).await.unwrap());
     attempts.expect(0, 2).await;
     wait_for_reason(&cluster, survivor, "q", 1, "a spare voter").await;
+    cluster.advance_clock(SPARE_WAIT).await.unwrap();
+    attempts.expect(3, 1).await;
+    wait_for_reason(&cluster, survivor, "q", 1, "a spare voter").await;
+
     cluster.restart(dead).await.unwrap();
     attempts.expect(1, 2).await;
     wait_for_rows(&store, "", 0).await;
