@@ -102,7 +102,7 @@ impl Singleton {
         let job = &self.lock;
         let mut error_delay = ERROR_DELAY_MIN;
         while let Some(mut tenure) = Tenure::acquire(&host, job).await {
-            self.count_interruption(&host, &mut tenure).await;
+            self.count_interruption(&host, &mut tenure);
             if must_wait(&host, &tenure.record).await {
                 Self::release(&host, tenure).await;
                 host.stop.cancel(self.wait_after_interruption(&host)).await;
@@ -159,11 +159,8 @@ impl Singleton {
         tenure.session.close().await;
     }
 
-    async fn count_interruption(&self, host: &JobHost, tenure: &mut Tenure) {
-        let Some(previous) = &tenure.previous else { return };
-        if previous.was_shut_down(&host.raft).await {
-            return;
-        }
+    fn count_interruption(&self, host: &JobHost, tenure: &mut Tenure) {
+        let Some((previous, false)) = &tenure.previous else { return };
         let record = &mut tenure.record;
         let now_ms = host.raft.now_ms();
         if now_ms.saturating_sub(record.interrupted_at_ms) > 2 * BACKOFF_MS_MAX {

@@ -54,7 +54,7 @@ pub(super) struct Holder {
 impl Holder {
     /// Returns whether its node reports a new start that followed a shutdown. If the whole cluster is
     /// stopped, the last nodes have no quorum with which to record theirs.
-    pub(super) async fn was_shut_down(&self, raft: &RaftStore) -> bool {
+    async fn was_shut_down(&self, raft: &RaftStore) -> bool {
         let members = query_members(raft).await;
         let member = members.into_iter().find(|member| member.name == self.node);
         let report = member.and_then(|member| member.report);
@@ -67,8 +67,8 @@ pub(super) struct Tenure {
     pub(super) session: Session,
     /// Fenced by the lock.
     pub(super) store: Store,
-    /// The holder that the record named.
-    pub(super) previous: Option<Holder>,
+    /// The holder that the record named, and whether it [was shut down](Holder::was_shut_down).
+    pub(super) previous: Option<(Holder, bool)>,
     /// The record without its holder, as [`Tenure::record_end`] writes it.
     pub(super) record: HolderRecord,
     key: Key<HolderRecord>,
@@ -110,7 +110,10 @@ impl Tenure {
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         let store = host.store(Some(fence));
         let mut record = HolderRecord::read(&store, lock).await?;
-        let previous = record.running.take();
+        let mut previous = record.running.take().map(|holder| (holder, false));
+        if let Some((holder, was_shut_down)) = &mut previous {
+            *was_shut_down = holder.was_shut_down(raft).await;
+        }
         record.holder_started_ms = started_ms;
         let holder = Holder { node: node.name.clone(), session: session.id, started_ms };
         let key = RECORDS.key(lock);

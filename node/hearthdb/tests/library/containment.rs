@@ -215,6 +215,56 @@ async fn a_job_that_blocks_beyond_its_timeout_is_interrupted_and_spares_the_last
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for the shutdown's timeout"]
+async fn a_shutdown_does_not_interrupt_a_job_that_blocks() {
+    const JOBS: Queue<bool> = Queue::new("blocking").attempts(1);
+    let gate = Gate::default();
+    let closed = gate.close();
+    let (app, mut attempts) = blocking_app(JOBS, gate);
+    let mut cluster = start(3, app, &["--shutdown-timeout=8s"]).await;
+    write(&cluster.store(0), |tx| _ = tx.enqueue(JOBS, &true)).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some((true, 1)));
+    let lock = api(&cluster, 0).get_json("v1/locks/hearth/queues/blocking").await.unwrap();
+    let holder = lock["holders"][0]["value"].as_str().unwrap()[1..].parse::<usize>().unwrap() - 1;
+    let again = async {
+        assert_eq!(within_timeout(attempts.recv()).await, Some((true, 1)));
+        drop(closed);
+    };
+    tokio::join!(cluster.stop(holder), again).0.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the watchdog"]
+async fn a_node_that_is_blocked_now_and_then_keeps_its_attempts() {
+    const JOBS: Queue<()> = Queue::new("q").attempts(1).timeout(Duration::from_secs(5));
+    let (sender, mut attempts) = mpsc::unbounded_channel();
+    let gate = Gate::default();
+    let closed = gate.close();
+    let handler = move |_: Job, ()| {
+        sender.send(()).unwrap();
+        // The runtime is free meanwhile, but cannot cancel this.
+        tokio::task::block_in_place(|| gate.wait());
+        std::future::ready(Result::<()>::Ok(()))
+    };
+    let route_gate = Gate::default();
+    let route_closed = route_gate.close();
+    let router = Router::new().route("/", get(async move || route_gate.block_runtime()));
+    let app = move || empty_app().serve(router.clone()).worker(JOBS, 1, handler.clone());
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    write(&store, |tx| _ = tx.enqueue(JOBS, &())).await.unwrap();
+    within_timeout(attempts.recv()).await;
+    let visitor = client(&cluster, 0);
+    tokio::spawn(async move { visitor.get("/").await });
+    wait_until("the node is blocked", async || is_blocked(&cluster, 0).await).await;
+    drop(route_closed);
+    tokio::time::sleep(Duration::from_secs(11)).await;
+    drop(closed);
+    let jobs = || store.list(Table::<()>::new("hearth/queues/")).count();
+    wait_until("the job is complete", async || jobs().await.unwrap() == 0).await;
+}
+
+#[tokio::test]
 #[ignore = "slow: waits for a session to expire"]
 async fn a_full_store_records_an_interruption() {
     const JOBS: Queue<()> = Queue::new("q");

@@ -9,8 +9,8 @@ use hearthdb_store::Table;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
+use crate::jobs::JobHost;
 use crate::jobs::members::query_members;
-use crate::jobs::{JobHost, RETRY_DELAY};
 
 /// By the name of the schedule. The key of a cursor is also the key of the schedule's jobs.
 pub(super) const CURSORS: Table<Cursor> = Table::new(SCHEDULE_PREFIX);
@@ -67,15 +67,20 @@ pub(in crate::jobs) async fn supervise(host: JobHost) {
         }
     };
     let clean = async {
-        while delete_undeclared(&host).await.is_none() {
-            sleep(RETRY_DELAY).await;
+        let mut checked_members = Vec::new();
+        loop {
+            let members = Vec::from_iter(host.raft.local_members().into_iter().map(|(id, ..)| id));
+            if members != checked_members && delete_undeclared(&host).await.is_some() {
+                checked_members = members;
+            }
+            sleep(STATUS_INTERVAL).await;
         }
     };
     host.stop.cancel(async { tokio::join!(publish, clean) }).await;
 }
 
-/// Deletes the cursors that no member declares, so that a later declaration begins anew. The last node
-/// of a deployment gets to do it. Returns `None` if the store or a member does not respond.
+/// Deletes the cursors that no member declares, so that a later declaration begins anew. That needs
+/// a restart or a removal of a member. Returns `None` if the store or a member does not respond.
 async fn delete_undeclared(host: &JobHost) -> Option<()> {
     let Some(own) = host.node.jobs.declared() else { return Some(()) };
     host.raft.wait_for_leader().await.ok()?;

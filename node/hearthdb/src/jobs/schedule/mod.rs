@@ -224,6 +224,8 @@ impl ScheduleRunner {
             let mut cursor = stored.clone();
             if cursor.definition != self.definition {
                 cursor.redefine(&self.definition, since_ms);
+                // Its nodes may only be restarting. It then takes effect again.
+                cursor.replaced.retain(|definition| Some(definition.as_str()) != unused);
             }
             if let Some(slot_ms) = self.slots.latest(cursor.slot_ms, now_ms) {
                 cursor.slot_ms = slot_ms;

@@ -25,7 +25,7 @@ use tracing::Instrument;
 
 use crate::jobs::leader_clock::LeaderClock;
 use crate::jobs::members::can_lose_this_node;
-use crate::jobs::tenure::{Holder, Tenure};
+use crate::jobs::tenure::{RECORDS, Tenure};
 use crate::jobs::worker::Worker;
 use crate::jobs::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
 use crate::jobs::worker::job::Job;
@@ -65,7 +65,8 @@ pub(super) struct Dispatcher {
     /// Fenced by the worker's own lock.
     store: Store,
     session: u64,
-    previous: Option<Holder>,
+    /// The session of the previous holder, if that was shut down.
+    stopped_session: Option<u64>,
     stop: StopSignal,
     turn: watch::Receiver<Option<Turn>>,
     progress: Progress,
@@ -89,13 +90,14 @@ impl Dispatcher {
         store: Store,
         turn: watch::Receiver<Option<Turn>>,
     ) -> Self {
+        let stopped = tenure.previous.as_ref().filter(|(_, was_shut_down)| *was_shut_down);
         Self {
             queue: worker.declaration.queue,
             worker,
             raft: Arc::clone(&host.raft),
             store,
             session: tenure.session.id,
-            previous: tenure.previous.clone(),
+            stopped_session: stopped.map(|(holder, _)| holder.session),
             stop: host.stop.clone(),
             turn,
             progress: host.node.application_health.progress.clone(),
@@ -221,7 +223,6 @@ impl Dispatcher {
         });
         let rows = Vec::from_iter(rows);
         let known = std::mem::take(&mut self.claimants);
-        let mut was_shut_down = None;
         let mut steps = Vec::new();
         for (job, revision, record) in rows {
             let worker = match known.get(&(job.id, revision)) {
@@ -233,22 +234,15 @@ impl Dispatcher {
                 },
             };
             self.claimants.insert((job.id, revision), worker);
-            let is_interrupted = match (worker, &self.previous) {
-                // Release 0.6.0 has cancelled the attempt at a shutdown.
-                (None, _) => false,
-                // The claim had an unknown outcome, so its handler never started.
-                (Some(session), _) if session == self.session => false,
-                (Some(session), _) if view.job_holding(&keys.worker_lock(session)).is_some() => {
-                    continue;
-                }
-                (Some(session), Some(previous)) if session == previous.session => {
-                    if was_shut_down.is_none() {
-                        was_shut_down = Some(previous.was_shut_down(&self.raft).await);
-                    }
-                    was_shut_down == Some(false)
-                }
-                (Some(_), _) => true,
-            };
+            // Release 0.6.0 removes the worker of an attempt that it cancels. A claim of this worker without
+            // a task had an unknown outcome, so its handler never started.
+            let other = worker.filter(|session| *session != self.session);
+            let lock = other.map(|session| keys.worker_lock(session));
+            if lock.as_ref().is_some_and(|lock| view.job_holding(lock).is_some()) {
+                continue;
+            }
+            let is_interrupted = other != self.stopped_session
+                && lock.is_some_and(|lock| view.get(RECORDS.key(lock).as_str()).is_none());
             if is_interrupted {
                 self.spare_wait_end_ms = self.raft.now_ms() + SPARE_WAIT_MS_MAX;
             }

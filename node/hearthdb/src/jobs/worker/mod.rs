@@ -8,7 +8,7 @@
 //!
 //! **Invariants.**
 //! - A claim is committed before its handler starts, and names the worker's session. Once that session has
-//!   ended, the job was interrupted, and the fence keeps its handler from committing.
+//!   ended without a shutdown, the job was interrupted, and the fence keeps its handler from committing.
 //! - An interrupted job starts only in the [`turn`] of its queue.
 //! - No job starts while a claimed row or a task has the same key.
 //! - A job's transaction reads and deletes the claimed row, so at most one commits.
@@ -27,17 +27,20 @@ use axum::BoxError;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_monitoring::metrics::counter_vec;
+use hearthdb_server::request::application_health::ApplicationState;
+use hearthdb_server::request::jobs::state_range;
 use hearthdb_store::Queue;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QueueKeys};
+use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobState, QueueKeys};
 use prometheus::{IntCounterVec, Registry};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::app::App;
-use crate::jobs::tenure::Tenure;
+use crate::jobs::session::LEASE;
+use crate::jobs::tenure::{HolderRecord, RECORDS, Tenure};
 use crate::jobs::worker::dispatcher::Dispatcher;
 use crate::jobs::worker::job::Job;
 use crate::jobs::{JobHost, RETRY_DELAY, placement, watchdog};
@@ -45,6 +48,8 @@ use crate::jobs::{JobHost, RETRY_DELAY, placement, watchdog};
 const CONCURRENCY_MAX: usize = 1024;
 /// Maximum time that is reserved for recording the last results, and closing the session.
 const RECORDING_TIME_MAX: Duration = Duration::from_secs(4);
+/// It must outlast a downtime of the whole cluster.
+const SHUTDOWN_RECORD_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Decodes a payload, and calls the application's function.
 type Handler =
@@ -172,7 +177,10 @@ impl Worker {
         let shutdown_deadline = async {
             host.stop.wait().await;
             // The other half of the reserve is for closing the session.
-            sleep(self.drain_timeout() + (self.shutdown_timeout - self.drain_timeout()) / 2).await;
+            let reserve = self.shutdown_timeout - self.drain_timeout();
+            let deadline = sleep(self.shutdown_timeout - reserve / 2);
+            self.record_shutdown(&host, tenure.session.id).await;
+            deadline.await;
         };
         let ended = tokio::select! {
             biased;
@@ -186,6 +194,18 @@ impl Worker {
             host.stop.cancel(sleep(RETRY_DELAY)).await;
         }
         tenure.session.close().await;
+    }
+
+    /// Leaves a record under the worker's lock, so that its jobs are not interrupted even if it cannot
+    /// release them: a handler may block, or the other nodes may stop too.
+    async fn record_shutdown(&self, host: &JobHost, session: u64) {
+        let claimed = state_range(self.keys(), JobState::Running);
+        if host.raft.unchecked_view().count_client_keys(&claimed) > 0 {
+            let key = RECORDS.key(self.keys().worker_lock(session));
+            let put = host.store(None).put(key, &HolderRecord::default()).ttl(SHUTDOWN_RECORD_TTL);
+            // The node can still report the shutdown when it is back.
+            drop(timeout(LEASE, put).await);
+        }
     }
 
     /// Runs a dispatcher, until it has handed the queue over and its jobs have ended.
@@ -208,7 +228,7 @@ impl Worker {
             .inspect_err(|_| host.node.jobs.count_failure(&self.lock()))
     }
 
-    /// Releases the queue once another node should have it. Returns when all attempts should have ended.
+    /// Releases the queue once another node should have it. Returns if its attempts must be given up.
     /// This runs outside the application's runtime, which may be blocked.
     async fn hand_over(
         &self,
@@ -228,8 +248,14 @@ impl Worker {
         if host.raft.unchecked_view().feature_level() >= EXTENDED_LEVEL {
             tenure.session.unlock(&lock).await;
         }
-        let timeout = self.declaration.queue.timeout;
-        sleep(timeout.saturating_add(RECORDING_TIME_MAX)).await;
-        anyhow!("its attempts have exceeded the timeout of {timeout:?}, and cannot be cancelled")
+        let time_max = self.declaration.queue.timeout;
+        // A runtime that makes progress now and then cancels its overdue attempts itself.
+        loop {
+            host.wait_until_blocked().await;
+            let progress = host.node.application_health.wait_for(ApplicationState::Running);
+            if timeout(time_max, progress).await.is_err() {
+                return anyhow!("the application is blocked beyond the timeout of {time_max:?}");
+            }
+        }
     }
 }

@@ -16,6 +16,9 @@ use crate::jobs::POLL_INTERVAL;
 use crate::jobs::members::can_lose_this_node;
 use crate::jobs::session::Session;
 
+/// A queue whose fresh jobs leave it no capacity gives up its turn after this many polls.
+const IDLE_POLLS_MAX: u32 = 8;
+
 /// The permission to start interrupted jobs. The lock is held for as long as a clone exists.
 #[derive(Clone, Default)]
 pub(super) struct Turn(Arc<()>);
@@ -44,9 +47,12 @@ pub(super) async fn offer(
         match session.try_lock(INTERRUPTED_LOCK, keys.0).await {
             Ok(Some(_)) => {
                 let turn = Turn::default();
-                while is_wanted() && can_lose_this_node(raft).await {
+                let mut idle_polls = 0;
+                while idle_polls < IDLE_POLLS_MAX && is_wanted() && can_lose_this_node(raft).await {
                     offered.send_replace(Some(turn.clone()));
                     sleep(POLL_INTERVAL).await;
+                    let is_used = Arc::strong_count(&turn.0) > 2;
+                    idle_polls = if is_used { 0 } else { idle_polls + 1 };
                 }
                 offered.send_replace(None);
                 while Arc::strong_count(&turn.0) > 1 {
@@ -57,5 +63,7 @@ pub(super) async fn offer(
             Err(error) => tracing::warn!(queue = keys.0, "cannot resume jobs; retrying: {error:#}"),
         }
         session.unlock(INTERRUPTED_LOCK).await;
+        // The other queues come first.
+        sleep(POLL_INTERVAL).await;
     }
 }

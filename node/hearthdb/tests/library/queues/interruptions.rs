@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{App, Queue};
-use hearthdb_store::queue::layout::JobState;
+use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 use serde_json::Value;
 
 use super::{
@@ -106,6 +106,26 @@ async fn one_queue_at_a_time_runs_its_interrupted_jobs() {
     assert!(attempts.0.is_empty());
     drop(first);
     attempts.expect(payload, 2).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for an idle turn to end"]
+async fn a_queue_without_capacity_does_not_keep_the_turn() {
+    let (app, mut attempts) = controlled_all("test", &[JOBS, OTHER], 1);
+    let cluster = start(1, app, &[]).await;
+    enqueue(&cluster.store(0), 0..1).await;
+    let fresh = attempts.expect(0, 1).await;
+    let interrupt = async |queue: &str, payload: u64| {
+        let key = QueueKeys(queue).job(JobLocation::interrupted(1, hearth::Id::new()));
+        let row = format!(r#"{{"attempts":1,"crashes":1,"payload":{payload}}}"#);
+        api(&cluster, 0).request_ok(&format!("PUT /v1/kv/{key}"), row).await.unwrap();
+    };
+    interrupt("q", 1).await;
+    wait_for_reason(&cluster, 0, "q", 1, "other jobs of this queue").await;
+    interrupt("r", 2).await;
+    attempts.expect(2, 2).await;
+    drop(fresh);
+    attempts.expect(1, 2).await;
 }
 
 #[tokio::test]

@@ -92,7 +92,7 @@ async fn a_changed_schedule_begins_with_its_next_slot_also_beside_the_previous_r
 }
 
 #[tokio::test]
-async fn the_previous_release_continues_if_the_only_node_of_the_next_is_gone() {
+async fn the_previous_release_continues_while_the_only_node_of_the_next_is_down() {
     let now = SystemTime::now();
     let mut cluster = start(3, daily(now, 4), &[]).await;
     wait_for_new_definition(&cluster, &Value::Null).await;
@@ -103,6 +103,22 @@ async fn the_previous_release_continues_if_the_only_node_of_the_next_is_gone() {
     cluster.stop(1).await.unwrap();
     advance(&cluster, 1, &[1]).await;
     advance(&cluster, 24, &[1, 1]).await;
+
+    let before = cursor(&cluster).await;
+    cluster.restart(1).await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
+    advance(&cluster, 24, &[2, 1]).await;
+}
+
+#[tokio::test]
+async fn a_schedule_ends_when_its_last_node_is_removed() {
+    let mut cluster = start(2, daily(SystemTime::now(), 2), &[]).await;
+    wait_for_new_definition(&cluster, &Value::Null).await;
+    let before = cursor(&cluster).await;
+    cluster.upgrade_node(0, empty_app).await.unwrap();
+    advance(&cluster, 3, &[1]).await;
+    api(&cluster, 0).request_ok("DELETE /v1/cluster/members/n2?accept=quorum", "").await.unwrap();
+    wait_for_new_definition(&cluster, &before).await;
 }
 
 #[tokio::test]
