@@ -17,9 +17,9 @@
 //!   bytes.
 //!
 //! # Non-goals
-//! - Global state: there is no default registry and there are no metrics macros. The only
-//!   process-wide object is the `tracing` subscriber, because events have no other way to reach the
-//!   log.
+//! - Global state: there is no default registry and there are no metrics macros. Only the
+//!   `tracing` subscriber and the lookup of the current trace are process-wide, because events and
+//!   spans have no other way to reach them.
 //! - Serving HTTP: the node serves the output of [`registry::encode`].
 //! - Log shipping: collectors read standard output or the files.
 //!

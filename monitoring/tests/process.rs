@@ -29,7 +29,7 @@ fn run_child(dir: &std::path::Path) -> ! {
         node: "n7".to_owned(),
         colour: false,
     };
-    let guard = init(&config).unwrap();
+    let guard = init(&config, None).unwrap();
     let span = tracing::info_span!("request", request_id = "r-1");
     for number in 0..LINES {
         span.in_scope(|| tracing::info!(number, "line"));

@@ -30,14 +30,17 @@ use http::HeaderValue;
 use line::Style;
 use prometheus::Registry;
 use recent::{RecentLogLimits, RecentLogs};
-use subscriber::{LogLayer, REQUEST_ID, Sink};
+use subscriber::{LogLayer, LoggedOrTraced, REQUEST_ID, Sink};
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Instrument, Span};
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
+use tracing_subscriber::Layer;
 use tracing_subscriber::filter::{ParseError, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
 use writer::BatchWriter;
+
+use crate::traces;
 
 /// Maximum time that dropping a [`LogGuard`] waits for the outputs. `tracing-appender` itself waits
 /// 1.1 s for each.
@@ -127,19 +130,22 @@ pub enum LogError {
     Stdout(#[source] io::Error),
 }
 
+/// The layer that exports traces. It must have the filter [`traces::SpanFilter`].
+pub type TraceLayer = Box<dyn Layer<tracing_subscriber::Registry> + Send + Sync>;
+
 /// Whether [`init`] has installed its subscriber.
 static IS_INSTALLED: AtomicBool = AtomicBool::new(false);
 
 /// Sets up the process log, including the logging of panics. Call it once, before other threads
-/// log. If the process already has a subscriber, that stays, and `config` has no effect.
+/// log. If the process already has a subscriber, that stays, and the arguments have no effect.
 ///
 /// Keep the guard until the process exits. Dropping it flushes the queues, and lines logged
 /// afterwards are lost.
-pub fn init(config: &LogConfig) -> Result<LogGuard, LogError> {
+pub fn init(config: &LogConfig, trace_layer: Option<TraceLayer>) -> Result<LogGuard, LogError> {
     // Use a duplicate descriptor instead of `io::stdout()`. If a full pipe blocked the writer
     // thread while it held the stdout lock, every other thread that prints would block too.
     let stdout = io::stdout().as_fd().try_clone_to_owned().map_err(LogError::Stdout)?;
-    let (dispatch, guard) = build_subscriber(config, File::from(stdout))?;
+    let (dispatch, guard) = build_subscriber(config, trace_layer, File::from(stdout))?;
     // This also fails, after installing the subscriber, if the `log` crate already has a logger.
     if dispatch.try_init().is_ok() || tracing::dispatcher::get_default(Dispatch::is::<LogLayer>) {
         IS_INSTALLED.store(true, Ordering::Relaxed);
@@ -184,6 +190,7 @@ fn log_panics() {
 /// Builds the subscriber and its guard without installing it as the process log.
 fn build_subscriber(
     config: &LogConfig,
+    trace_layer: Option<TraceLayer>,
     stdout: impl Write + Send + 'static,
 ) -> Result<(Dispatch, LogGuard), LogError> {
     let level = &config.level;
@@ -207,7 +214,16 @@ fn build_subscriber(
         sinks.push(Sink::Json(guard.add_output("file", config.lines_max, files)));
     }
     let layer = LogLayer { node: config.node.clone(), sinks, recent };
-    let dispatch = Dispatch::new(tracing_subscriber::registry().with(filter).with(layer));
+    let registry = tracing_subscriber::registry();
+    let dispatch = match trace_layer {
+        None => Dispatch::new(registry.with(filter).with(layer)),
+        Some(trace_layer) => {
+            // A line has the same fields whether or not its request is traced.
+            let filter = filter.with_target(traces::TARGET, LevelFilter::OFF);
+            let layer = layer.with_filter(filter.clone());
+            Dispatch::new(registry.with(trace_layer).with(layer).with(LoggedOrTraced(filter)))
+        }
+    };
     Ok((dispatch, guard))
 }
 

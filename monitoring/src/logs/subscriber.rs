@@ -4,10 +4,13 @@ use std::io::Write;
 use std::sync::Arc;
 
 use serde_json::Value;
+use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
-use tracing::{Event, Subscriber};
+use tracing::subscriber::Interest;
+use tracing::{Event, Metadata, Subscriber};
 use tracing_appender::non_blocking::NonBlocking;
 use tracing_subscriber::Layer;
+use tracing_subscriber::filter::Targets;
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::Context;
@@ -16,6 +19,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::fields::Fields;
 use super::line::{Line, Style};
 use super::recent::RecentLogs;
+use crate::traces::SpanFilter;
 
 tokio::task_local! {
     /// The ID of the request that this task handles.
@@ -87,6 +91,33 @@ where
                 }
             };
         }
+    }
+}
+
+/// A global filter that disables whatever neither the log nor a trace needs. With only the filters
+/// of the two layers, the registry would still create a span that both of them reject.
+pub(super) struct LoggedOrTraced(pub(super) Targets);
+
+impl LoggedOrTraced {
+    fn is_logged(&self, metadata: &Metadata<'_>) -> bool {
+        self.0.would_enable(metadata.target(), metadata.level())
+    }
+}
+
+impl<S: Subscriber> Layer<S> for LoggedOrTraced {
+    fn register_callsite(&self, metadata: &'static Metadata<'static>) -> Interest {
+        match self.is_logged(metadata) || SpanFilter::can_enable(metadata) {
+            true => Interest::sometimes(),
+            false => Interest::never(),
+        }
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        self.is_logged(metadata) || SpanFilter::enables(metadata)
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Layer::<S>::max_level_hint(&self.0).map(|level| level.max(SpanFilter::LEVEL_MAX))
     }
 }
 

@@ -22,7 +22,7 @@ fn config(format: LogFormat) -> LogConfig {
 /// Runs `events`, and returns the text written to standard output and the in-memory buffer.
 fn capture_with_recent(config: &LogConfig, events: impl FnOnce()) -> (String, Arc<RecentLogs>) {
     let stdout = tempfile::NamedTempFile::new().unwrap();
-    let (dispatch, guard) = build_subscriber(config, stdout.reopen().unwrap()).unwrap();
+    let (dispatch, guard) = build_subscriber(config, None, stdout.reopen().unwrap()).unwrap();
     tracing::dispatcher::with_default(&dispatch, events);
     let recent = guard.recent_logs();
     drop(guard);
@@ -35,6 +35,27 @@ fn capture(config: &LogConfig, events: impl FnOnce()) -> String {
 
 fn parse_lines(lines: &str) -> Vec<Value> {
     lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+#[test]
+fn trace_layer_changes_no_line_and_enables_no_span_outside_a_trace() {
+    let config = LogConfig { level: "warn,hearth=info".to_owned(), ..config(LogFormat::Json) };
+    let trace_layer = tracing_subscriber::layer::Identity::new().with_filter(traces::SpanFilter);
+    let stdout = tempfile::NamedTempFile::new().unwrap();
+    let (dispatch, guard) =
+        build_subscriber(&config, Some(trace_layer.boxed()), stdout.reopen().unwrap()).unwrap();
+    tracing::dispatcher::with_default(&dispatch, || {
+        assert!(info_span!(target: "shop", "handler").is_disabled());
+        let _job = info_span!(target: "hearth", "job", queue = "mail").entered();
+        let request = info_span!(target: traces::TARGET, "request", route = "/").entered();
+        assert!(!request.is_disabled());
+        info!(target: "shop", "below the level");
+        warn!(target: "shop", "logged");
+    });
+    drop(guard);
+    let lines = parse_lines(&fs::read_to_string(stdout).unwrap());
+    let [line] = lines.as_slice() else { panic!("{lines:?}") };
+    assert_eq!((&line["queue"], line.get("route")), (&Value::from("mail"), None));
 }
 
 #[test]
@@ -157,7 +178,7 @@ fn errors_name_invalid_setting() {
     ] {
         let config =
             LogConfig { level: level.to_owned(), dir, files_max, ..config(LogFormat::Json) };
-        let error = build_subscriber(&config, io::sink()).unwrap_err().to_string();
+        let error = build_subscriber(&config, None, io::sink()).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
 }
@@ -214,7 +235,7 @@ impl Write for BlockedOutput {
 fn blocked_output_drops_and_counts_lines() {
     let (release, stuck) = mpsc::channel();
     let config = LogConfig { lines_max: 10, ..config(LogFormat::Json) };
-    let (dispatch, guard) = build_subscriber(&config, BlockedOutput(stuck)).unwrap();
+    let (dispatch, guard) = build_subscriber(&config, None, BlockedOutput(stuck)).unwrap();
     let registry = Registry::new();
     guard.register_metrics(&registry).unwrap();
     let dropped = || {

@@ -1,34 +1,37 @@
-//! Distributed request tracing, exported to an OpenTelemetry collector.
+//! Decides which requests are traced, and which `tracing` spans belong to a trace.
 //!
 //! **Design.** A request is traced if its client asks for it with `traceparent`, or if it is
-//! sampled at random. A traced request is handled inside [`with_context`], so that any code on its
-//! path can look up the [`current`] [`TraceContext`] and start a child span. The context is
-//! propagated when a request is forwarded to another node. Finished spans go to a [`SpanSink`],
-//! which the library implements with its feature `otlp`.
+//! sampled at random. The [`Tracer`] then starts a trace at the request's span, and the spans that
+//! are created within that span become part of the trace. The [`TraceContext`] is propagated when a
+//! write is forwarded to another node. Everything that depends on OpenTelemetry is behind
+//! [`Exporter`], which the library implements with its feature `otlp`.
 //!
 //! **Invariants.**
 //! - Ending a span never blocks. If the export queue is full, the span is dropped and counted.
-//! - An untraced request costs one header lookup and one random number, and nothing without a
-//!   [`Tracer`].
-//! - Spans never contain keys, values or client-chosen names, only templates, IDs and counts.
+//! - Hearth creates no span for an untraced request, whatever the subscriber enables. Such a request
+//!   costs one header lookup and one random number, and neither without a [`Tracer`].
+//! - Hearth's spans never contain keys, values or client-chosen names, only templates, IDs and
+//!   counts. Events can, so they are never exported.
 //!
 //! **Non-goals.**
-//! - A bridge from the `tracing` crate, because every span and event of every library would pass
-//!   through it.
-//! - A global tracer.
+//! - A global exporter. The nodes in one process share a subscriber, but each exports its own spans.
 //! - TLS to the collector. Run a local collector next to the node to forward spans.
 
-mod export;
+mod filter;
 mod options;
 
-use std::borrow::Cow;
-use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use http::HeaderMap;
+use http::{HeaderMap, StatusCode};
+use tracing::Span;
 
-pub use crate::traces::export::{AttributeValue, SpanKind, SpanRecord, SpanSink};
+pub use crate::traces::filter::SpanFilter;
 pub use crate::traces::options::{TraceOptions, parse_collector_url};
+
+/// The target of Hearth's spans in a trace. Create one only if [`is_sampled`], or for a [`Tracer`].
+pub const TARGET: &str = "hearth::trace";
 
 /// The header that carries a request's trace ID and sampling decision:
 /// <https://www.w3.org/TR/trace-context/>.
@@ -71,142 +74,83 @@ fn parse_traceparent(text: &str) -> Option<(TraceContext, bool)> {
     Some((TraceContext { trace_id, span_id: span_id.try_into().ok()? }, flags & 1 == 1))
 }
 
-tokio::task_local! {
-    static CURRENT: TraceContext;
-}
+/// [`Exporter::current`], once any node of this process exports traces.
+static CURRENT: OnceLock<fn() -> Option<TraceContext>> = OnceLock::new();
 
-/// Returns the trace context of the current task's request, if it is traced.
+/// Returns the context of the innermost entered span that is part of a trace.
 pub fn current() -> Option<TraceContext> {
-    CURRENT.try_with(|context| *context).ok()
+    CURRENT.get().and_then(|current| current())
 }
 
-/// Runs `work` with `context` as the [`current`] context. Spawned tasks do not inherit it.
-pub async fn with_context<F: Future>(context: TraceContext, work: F) -> F::Output {
-    CURRENT.scope(context, work).await
+/// Returns whether the caller runs within a traced request.
+pub fn is_sampled() -> bool {
+    current().is_some()
 }
 
-/// Makes sampling decisions, and creates and exports spans.
+/// Records the status of a response. A server error makes the span fail. The span must have the
+/// fields `http.response.status_code` and `otel.status_description`.
+pub fn record_status(span: &Span, status: StatusCode) {
+    span.record("http.response.status_code", i64::from(status.as_u16()));
+    if status.is_server_error() {
+        span.record("otel.status_description", status.canonical_reason().unwrap_or_default());
+    }
+}
+
+/// The connection between the spans of `tracing` and one node's collector.
+pub trait Exporter: Debug + Send + Sync {
+    /// Implements [`current`].
+    fn current() -> Option<TraceContext>
+    where
+        Self: Sized;
+
+    /// Exports `span` and the spans within it, as a new trace or below a `parent` in another
+    /// process. Returns false if the subscriber cannot export spans.
+    fn attach(&self, span: &Span, parent: Option<TraceContext>) -> bool;
+
+    /// Flushes the remaining spans and stops accepting new ones. Blocks for at most
+    /// [`SHUTDOWN_TIMEOUT`].
+    fn close(&self);
+}
+
+/// Makes the sampling decisions of a node, and starts its traces.
 #[derive(Debug)]
 pub struct Tracer {
-    sink: Box<dyn SpanSink>,
+    exporter: Box<dyn Exporter>,
     sample_percent: f64,
 }
 
 impl Tracer {
-    /// Creates a tracer that passes its spans to `sink`. See [`TraceOptions::sample_percent`].
-    pub fn new(sample_percent: f64, sink: impl SpanSink + 'static) -> Arc<Self> {
-        Arc::new(Self { sink: Box::new(sink), sample_percent })
+    /// Creates a tracer. See [`TraceOptions::sample_percent`].
+    pub fn new<E: Exporter + 'static>(sample_percent: f64, exporter: E) -> Arc<Self> {
+        CURRENT.get_or_init(|| E::current);
+        Arc::new(Self { exporter: Box::new(exporter), sample_percent })
     }
 
-    /// Starts the server span for a request with these headers, or returns `None` if the request is
-    /// not sampled. The client's sampling decision takes precedence.
+    /// Creates the span of a request with these headers, or returns `None` if the request is not
+    /// sampled. The client's sampling decision takes precedence.
     pub fn start_request_span(
-        self: &Arc<Self>,
+        &self,
         headers: &HeaderMap,
-        name: impl FnOnce() -> String,
+        new_span: impl FnOnce() -> Span,
     ) -> Option<Span> {
         let header = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
-        let (trace_id, parent_id) = match header.and_then(parse_traceparent) {
-            Some((parent, true)) => (parent.trace_id, Some(parent.span_id)),
-            None if rand::random::<f64>() * 100.0 < self.sample_percent => (rand::random(), None),
+        let parent = match header.and_then(parse_traceparent) {
+            Some((parent, true)) => Some(parent),
+            None if rand::random::<f64>() * 100.0 < self.sample_percent => None,
             Some((_, false)) | None => return None,
         };
-        let mut span = self.start_span(name().into(), trace_id, parent_id);
-        span.set_server_kind();
-        Some(span)
+        let span = new_span();
+        self.exporter.attach(&span, parent).then_some(span)
     }
 
-    /// Starts a child span of `context`.
-    pub fn child_span(self: &Arc<Self>, name: &'static str, context: TraceContext) -> Span {
-        self.start_span(name.into(), context.trace_id, Some(context.span_id))
+    /// Makes `span`, which must not have been entered, a child of a span on another node.
+    pub fn continue_trace(&self, parent: TraceContext, span: Span) -> Option<Span> {
+        self.exporter.attach(&span, Some(parent)).then_some(span)
     }
 
-    /// Starts a child span of the current task's request, if it is traced. See
-    /// [`Tracer::child_span`].
-    pub fn current_child_span(self: &Arc<Self>, name: &'static str) -> Option<Span> {
-        current().map(|context| self.child_span(name, context))
-    }
-
-    fn start_span(
-        self: &Arc<Self>,
-        name: Cow<'static, str>,
-        trace_id: u128,
-        parent_id: Option<u64>,
-    ) -> Span {
-        let record = SpanRecord {
-            name,
-            kind: SpanKind::Internal,
-            context: TraceContext { trace_id, span_id: rand::random() },
-            parent_id,
-            start_time: SystemTime::now(),
-            attributes: Vec::new(),
-            error: None,
-        };
-        Span(Box::new(ActiveSpan { tracer: Arc::clone(self), record }))
-    }
-
-    /// Flushes the remaining spans and stops accepting new ones. Blocks for at most
-    /// [`SHUTDOWN_TIMEOUT`].
+    /// See [`Exporter::close`].
     pub fn close(&self) {
-        self.sink.close(SHUTDOWN_TIMEOUT);
-    }
-}
-
-/// A unit of work within a request. The span is exported when it is dropped.
-#[derive(Debug)]
-pub struct Span(Box<ActiveSpan>);
-
-/// The state of a span. It is boxed so that an `Option<Span>` stays small when tracing is off.
-#[derive(Debug)]
-struct ActiveSpan {
-    tracer: Arc<Tracer>,
-    record: SpanRecord,
-}
-
-impl Span {
-    /// Returns the context for creating child spans.
-    pub fn context(&self) -> TraceContext {
-        self.0.record.context
-    }
-
-    /// Sets an attribute. Use a name from the OpenTelemetry semantic conventions where one exists:
-    /// <https://opentelemetry.io/docs/specs/semconv/>.
-    pub fn set_attribute(&mut self, name: &'static str, value: impl Into<AttributeValue>) {
-        self.0.record.attributes.push((name, value.into()));
-    }
-
-    /// Sets the span's status to error.
-    pub fn set_error(&mut self, reason: impl Into<Cow<'static, str>>) {
-        self.0.record.error = Some(reason.into());
-    }
-
-    /// Records the status of a response. A server error makes the span fail.
-    pub fn set_status_code(&mut self, status: http::StatusCode) {
-        self.set_attribute("http.response.status_code", i64::from(status.as_u16()));
-        if status.is_server_error() {
-            self.set_error(status.canonical_reason().unwrap_or_default());
-        }
-    }
-
-    /// Marks this as a client span, which waits for another node.
-    pub fn set_client_kind(&mut self) {
-        self.0.record.kind = SpanKind::Client;
-    }
-
-    /// Marks this as a server span, whose parent is on another node.
-    pub fn set_server_kind(&mut self) {
-        self.0.record.kind = SpanKind::Server;
-    }
-}
-
-impl Drop for ActiveSpan {
-    fn drop(&mut self) {
-        self.tracer.sink.push(SpanRecord {
-            name: std::mem::take(&mut self.record.name),
-            attributes: std::mem::take(&mut self.record.attributes),
-            error: self.record.error.take(),
-            ..self.record
-        });
+        self.exporter.close();
     }
 }
 

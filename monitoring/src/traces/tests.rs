@@ -1,16 +1,23 @@
-use std::time::Duration;
-
 use http::{HeaderMap, HeaderValue};
+use parking_lot::Mutex;
 
 use super::*;
 
+/// An exporter that keeps the parent of the last span.
 #[derive(Debug)]
-struct Discard;
+struct LastParent(Arc<Mutex<Option<TraceContext>>>);
 
-impl SpanSink for Discard {
-    fn push(&self, _: SpanRecord) {}
+impl Exporter for LastParent {
+    fn current() -> Option<TraceContext> {
+        None
+    }
 
-    fn close(&self, _: Duration) {}
+    fn attach(&self, _: &Span, parent: Option<TraceContext>) -> bool {
+        *self.0.lock() = parent;
+        true
+    }
+
+    fn close(&self) {}
 }
 
 fn headers_with(traceparent: &'static str) -> HeaderMap {
@@ -20,40 +27,33 @@ fn headers_with(traceparent: &'static str) -> HeaderMap {
     )])
 }
 
-#[tokio::test]
-async fn client_sampling_decision_overrides_random_sampling() {
+#[test]
+fn client_sampling_decision_overrides_random_sampling() {
     const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     const NOT_SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
     const MALFORMED: &str = "00-0af7651916cd43dd8448eb211c80319c";
-    let (never, always) = (Tracer::new(0.0, Discard), Tracer::new(100.0, Discard));
-    let is_traced = |tracer: &Arc<Tracer>, headers: HeaderMap| {
-        tracer.start_request_span(&headers, String::new).map(|span| span.context().trace_id)
+    let client = TraceContext {
+        trace_id: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c,
+        span_id: 0xb7ad_6b71_6920_3331,
     };
-
-    let client_trace_id = Some(0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c);
-    for tracer in [&never, &always] {
-        assert_eq!(is_traced(tracer, headers_with(SAMPLED)), client_trace_id);
-        assert_eq!(is_traced(tracer, headers_with(NOT_SAMPLED)), None);
+    for (percent, headers, expected) in [
+        (0.0, headers_with(SAMPLED), Some(Some(client))),
+        (100.0, headers_with(SAMPLED), Some(Some(client))),
+        (0.0, headers_with(NOT_SAMPLED), None),
+        (100.0, headers_with(NOT_SAMPLED), None),
+        (0.0, headers_with(MALFORMED), None),
+        (100.0, headers_with(MALFORMED), Some(None)),
+        (0.0, HeaderMap::new(), None),
+        (100.0, HeaderMap::new(), Some(None)),
+    ] {
+        let parent = Arc::default();
+        let tracer = Tracer::new(percent, LastParent(Arc::clone(&parent)));
+        let span = tracer.start_request_span(&headers, || {
+            assert!(expected.is_some(), "an untraced request created a span");
+            Span::none()
+        });
+        assert_eq!(span.map(|_| *parent.lock()), expected, "{percent}% with {headers:?}");
     }
-    for headers in [HeaderMap::new(), headers_with(MALFORMED)] {
-        assert_eq!(is_traced(&never, headers.clone()), None);
-        let generated = is_traced(&always, headers);
-        assert!(generated.is_some() && generated != client_trace_id, "{generated:?}");
-    }
-}
-
-#[tokio::test]
-async fn child_span_uses_task_local_context() {
-    let tracer = Tracer::new(100.0, Discard);
-    assert_eq!(current(), None);
-    assert!(tracer.current_child_span("a part").is_none());
-    let request = tracer.start_request_span(&HeaderMap::new(), String::new).unwrap();
-    let child =
-        with_context(request.context(), async { tracer.current_child_span("a part").unwrap() })
-            .await;
-    assert_eq!(child.context().trace_id, request.context().trace_id);
-    assert_eq!(child.0.record.parent_id, Some(request.context().span_id));
-    assert_eq!(current(), None);
 }
 
 #[test]

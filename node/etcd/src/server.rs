@@ -9,7 +9,7 @@ use axum::http::header::ALLOW;
 use axum::http::request::Parts;
 use axum::http::{Extensions, HeaderName, HeaderValue, Method as HttpMethod, StatusCode};
 use axum::response::{IntoResponse, Response};
-use hearthdb_monitoring::traces::{self, Span, Tracer};
+use hearthdb_monitoring::traces::{self, Tracer};
 use hearthdb_raft::Action;
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::parameters::has_wait;
@@ -19,6 +19,8 @@ use hearthdb_server::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::record::{Completion, RequestRecord};
 use tonic::Code;
+use tracing::field::Empty;
+use tracing::{Instrument, Span};
 
 use crate::call::{Call, ListenerState};
 use crate::error::{Error, EtcdError};
@@ -99,10 +101,18 @@ impl Server {
         let tracer = self.tracer.as_ref()?;
         let transport = if grpc::is_grpc(request) { Transport::Grpc } else { Transport::Gateway };
         let method = &METHODS[methods::find(transport, request.uri().path())?];
-        let name = || method.path.trim_start_matches('/').to_owned();
-        let mut span = tracer.start_request_span(request.headers(), name)?;
-        span.set_attribute("rpc.method", method.name());
-        Some(span)
+        tracer.start_request_span(request.headers(), || {
+            tracing::info_span!(
+                target: traces::TARGET,
+                parent: None,
+                "call",
+                otel.name = method.path.trim_start_matches('/'),
+                otel.kind = "server",
+                otel.status_description = Empty,
+                rpc.method = method.name(),
+                http.response.status_code = Empty,
+            )
+        })
     }
 
     /// Handles a request and records its outcome.
@@ -198,10 +208,10 @@ async fn serve(surface: ApiSurface, mut request: Request) -> Result<Response, In
 }
 
 /// Runs a call within its span, which ends when the response starts.
-async fn traced(mut span: Span, call: impl Future<Output = Response>) -> Response {
-    let response = traces::with_context(span.context(), call).await;
+async fn traced(span: Span, call: impl Future<Output = Response>) -> Response {
+    let response = call.instrument(span.clone()).await;
     if let Some(status) = response.extensions().get::<StatusCode>() {
-        span.set_status_code(*status);
+        traces::record_status(&span, *status);
     }
     response
 }
@@ -230,7 +240,7 @@ async fn finish(
     let status = completion.status;
     metrics.record_call(status, elapsed.await);
     let mut response = result.unwrap_or_else(|error| transport.error_response(&error));
-    if traces::current().is_some() {
+    if traces::is_sampled() {
         // The HTTP status of a gRPC response is always 200.
         response.extensions_mut().insert(status);
     }

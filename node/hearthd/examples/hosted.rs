@@ -1,6 +1,8 @@
-//! `hearthd` with a router on `app.listen`, for the tests of proxies, access, transactions and bad
-//! releases.
+//! `hearthd` with a router on `app.listen`, for the tests of proxies, access, transactions, traces and
+//! bad releases.
 
+#[path = "../tests/common/checkout.rs"]
+mod checkout;
 #[path = "../tests/common/lists.rs"]
 mod lists;
 
@@ -48,6 +50,7 @@ fn main() -> ExitCode {
         .route("/quiet/{seconds}", get(quiet))
         .route("/count/{name}/{status}/{delay_ms}", any(count))
         .route("/lists", post(transact))
+        .route("/checkout", post(checkout::checkout))
         .route("/log", get(async || tracing::info!("a line of a handler")))
         .route("/download", get(download))
         .route("/tunnel", get(tunnel))

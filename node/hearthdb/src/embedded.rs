@@ -85,8 +85,9 @@ impl App {
     /// [`Node`] for an example.
     ///
     /// The node has its own threads, and changes nothing else in the process. It logs to your
-    /// `tracing` subscriber. The subcommands `bootstrap`, `restore` and `recover` belong to
-    /// [`App::main`], so call that if the first argument is one of them.
+    /// `tracing` subscriber, which needs `hearth::trace_layer` to export traces. The subcommands
+    /// `bootstrap`, `restore` and `recover` belong to [`App::main`], so call that if the first
+    /// argument is one of them.
     ///
     /// # Errors
     /// Fails if a setting is invalid or an address is in use. [`Node::ready`] reports later

@@ -43,7 +43,7 @@
 //! | `console` (default) | the web console, on `http_listen` |
 //! | `completions` | the subcommands `completions` and `man` |
 //! | `etcd` | the etcd v3 API |
-//! | `otlp` | the export of traces |
+//! | `otlp` | the export of traces, and `trace_layer` for your own subscriber |
 //! | `s3` | backups in S3 |
 //! | `tower-sessions` | `WebSessionStore`, for cookie sessions and `axum-login` |
 //!
@@ -99,6 +99,8 @@ pub use hearthdb_store::{
 };
 pub use jobs::schedule::slots::Schedule;
 pub use jobs::worker::job::Job;
+#[cfg(feature = "otlp")]
+pub use otlp::layer::trace_layer;
 #[cfg(feature = "tower-sessions")]
 pub use web_sessions::WebSessionStore;
 pub use {axum, clap, prometheus};

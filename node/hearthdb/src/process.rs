@@ -126,7 +126,12 @@ async fn run_node(
     ignore_harmless_signals()?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut terminate = signal(SignalKind::terminate())?;
-    let log_guard = logs::init(&options.log)?;
+    let trace_layer: Option<logs::TraceLayer> = match &options.traces {
+        #[cfg(feature = "otlp")]
+        Some(_) => Some(Box::new(crate::trace_layer())),
+        _ => None,
+    };
+    let log_guard = logs::init(&options.log, trace_layer)?;
     descriptors::apply_budget(&mut options, descriptors::raise_limit())?;
     let registry = node::new_registry(&options)?;
     log_guard.register_metrics(&registry)?;

@@ -12,7 +12,6 @@ use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::headers::{HEARTH_CLUSTER_ID, HEARTH_REVISION};
-use hearthdb_monitoring::traces::{self, Span};
 use hearthdb_raft::Action;
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::parameters::first_value;
@@ -21,6 +20,7 @@ use hearthdb_server::request::access::authentication::Secret;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::record::{Completion, RequestRecord};
 use prometheus::IntGauge;
+use tracing::Instrument;
 
 use crate::extract::{EarliestSendTime, Input, path};
 use crate::permissions::{KeySource, Permission};
@@ -91,13 +91,12 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
     let tracer = node.tracer.as_ref();
     let span = tracer
         .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
-    let trace = span.as_ref().map(Span::context);
-    let mut response = match trace {
+    let mut response = match &span {
         None => authorize_and_handle(connection, &record, route, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.
-        Some(trace) => {
+        Some(span) => {
             let response = authorize_and_handle(connection, &record, route, request);
-            Box::pin(traces::with_context(trace, response)).await
+            Box::pin(response.instrument(span.clone())).await
         }
     };
 
@@ -121,8 +120,8 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
     drop(record);
     metrics.record(Some(&method), status, elapsed);
     problem_details::render_body(&mut response, &request_id);
-    if let (Some(tracer), Some(span)) = (tracer, span) {
-        request_span::end(tracer, span, &mut response);
+    if let Some(span) = span {
+        request_span::end(span, &mut response);
     }
 
     let headers = response.headers_mut();

@@ -64,6 +64,10 @@ pub trait Backend: Send + Sync {
     }
     /// Returns this backend with reads that are linearizable, and attempts that need no confirmation.
     fn current(self: Arc<Self>) -> Arc<dyn Backend>;
+    /// Returns the span for all attempts of a transaction, which is disabled unless it is traced.
+    fn transaction_span(&self) -> tracing::Span {
+        tracing::Span::none()
+    }
 }
 
 /// The runs of a live query.

@@ -1,10 +1,10 @@
 //! Tracks a command from submission until its result is delivered.
 
-use hearthdb_monitoring::traces::Span;
 use hearthdb_state::command::{Command, DecodedCommand};
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing::Span;
 
 use crate::consensus::write_cost::WriteCost;
 
@@ -56,8 +56,8 @@ impl Caller {
 
     /// Records that the command was applied in the entry at `log_index`.
     pub(crate) fn mark_applied(&mut self, log_index: u64) {
-        if let Some(mut span) = self.span.take() {
-            span.set_attribute("hearth.log_index", log_index.cast_signed());
+        if let Some(span) = self.span.take() {
+            span.record("hearth.log_index", log_index.cast_signed());
         }
     }
 
@@ -73,8 +73,8 @@ impl Caller {
 
     /// Delivers the result, unless that has already happened.
     pub(crate) fn respond(&mut self, outcome: ProposeResult) {
-        if let (Some(mut span), Err(error)) = (self.span.take(), &outcome) {
-            span.set_error(format!("{error:?}"));
+        if let (Some(span), Err(error)) = (self.span.take(), &outcome) {
+            span.record("otel.status_description", format!("{error:?}"));
         }
         match self.recipient.take() {
             // The task may have stopped waiting.

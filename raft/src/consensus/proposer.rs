@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use hearthdb_monitoring::traces::{self, Span, TraceContext, Tracer};
+use hearthdb_monitoring::traces::{self, TraceContext, Tracer};
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::command::op::Op;
@@ -19,6 +19,8 @@ use hearthdb_state::value_log::ValueDirectory;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use tracing::Span;
+use tracing::field::Empty;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::batcher::ProposalBatcher;
@@ -111,7 +113,7 @@ impl Proposer {
     /// Every error except `OutcomeUnknown` means that the command was not proposed.
     pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
         let (sender, outcome) = oneshot::channel();
-        let span = self.start_span(traces::current());
+        let span = traces::is_sampled().then(|| Self::new_span("internal"));
         let caller = Caller::new(Recipient::Local(sender), Instant::now(), deadline, span);
         self.enqueue(command, caller);
         // A caller always responds before it is dropped.
@@ -130,16 +132,21 @@ impl Proposer {
         // not proposed.
         let now = Instant::now();
         let deadline = now + self.limits.request_timeout * 3 / 4;
-        let mut span = self.start_span(trace_context);
-        if let Some(span) = &mut span {
-            span.set_server_kind();
-        }
+        let span = trace_context.and_then(|parent| {
+            self.tracer.as_ref()?.continue_trace(parent, Self::new_span("server"))
+        });
         let caller = Caller::new(Recipient::Peer(Box::new(respond)), now, deadline, span);
         self.enqueue(command, caller);
     }
 
-    fn start_span(&self, parent: Option<TraceContext>) -> Option<Span> {
-        Some(self.tracer.as_ref()?.child_span("propose", parent?))
+    fn new_span(kind: &'static str) -> Span {
+        tracing::info_span!(
+            target: traces::TARGET,
+            "propose",
+            otel.kind = kind,
+            otel.status_description = Empty,
+            hearth.log_index = Empty,
+        )
     }
 
     fn enqueue(&self, command: Command, mut caller: Caller) {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_monitoring::traces::{TraceContext, Tracer};
+use hearthdb_monitoring::traces::{self, TraceContext};
 use hearthdb_state::command::Command;
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::member_change::{ChangeOutcome, ChangeRequest};
@@ -15,6 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tracing::Instrument;
 
 use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::metrics::ConsensusMetrics;
@@ -66,8 +67,6 @@ pub(crate) struct LeaderRouter {
     pub(super) history: Arc<HistoryCheck>,
     pub(super) metrics: Arc<ConsensusMetrics>,
     pub(super) peers: Arc<Peers>,
-    /// The tracer that records the spans of traced requests.
-    pub(super) tracer: Option<Arc<Tracer>>,
 }
 
 impl LeaderRouter {
@@ -89,15 +88,20 @@ impl LeaderRouter {
         let link = self.peers.link(Channel::Forward, id, &member.peer);
         let request = RequestV1::Write { command: command.bytes() };
         let timeout = deadline.saturating_duration_since(Instant::now());
-        let span = self.tracer.as_ref().and_then(|tracer| tracer.current_child_span("forward"));
-        let response = match span {
+        let response = match traces::current() {
             None => link.call(&request, timeout).await,
-            Some(mut span) => {
-                span.set_client_kind();
-                span.set_attribute("hearth.leader", member.name.clone());
-                let TraceContext { trace_id, span_id } = span.context();
+            Some(parent) => {
+                let span = tracing::info_span!(
+                    target: traces::TARGET,
+                    "forward",
+                    otel.kind = "client",
+                    hearth.leader = member.name,
+                );
+                let TraceContext { trace_id, span_id } =
+                    span.in_scope(traces::current).unwrap_or(parent);
                 let traced = RequestV1::WriteTraced { command: command.bytes(), trace_id, span_id };
-                link.call(&traced, timeout).await
+                // Boxed, so that it does not enlarge the future of untraced writes.
+                Box::pin(link.call(&traced, timeout).instrument(span)).await
             }
         };
         let (result, label) = match response {

@@ -92,7 +92,7 @@ pub struct StoreOptions {
     /// Maximum size of the retained changes on disk, in bytes. It overrides `history_retention`.
     /// With `None`, it follows the space on the members' disks.
     pub history_bytes_max: Option<u64>,
-    /// The tracer that records the spans of traced requests.
+    /// The tracer that continues the traces of forwarded writes.
     pub tracer: Option<Arc<Tracer>>,
     /// The time that a test has skipped.
     pub clock_shift: ClockShift,

@@ -15,6 +15,8 @@ mod budgets;
 mod capacity;
 mod catch_up;
 mod check;
+#[path = "../common/checkout.rs"]
+mod checkout;
 mod cluster_identity;
 mod coordination;
 mod corrupt_checkpoint;

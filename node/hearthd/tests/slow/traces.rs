@@ -1,12 +1,17 @@
 //! Tracing: a collector receives the spans of a request from every node that handled it.
 
 use anyhow::{Result, ensure};
+use axum::Router;
+use axum::routing::post;
+use hearth::{App, Config};
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
 use hearthdb_testkit::collector::{Collector, Span};
 use hearthdb_testkit::http::Client;
-use hearthdb_testkit::{Cluster, Options, wait};
+use hearthdb_testkit::{Cluster, Options, address, binary, wait};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use tracing_subscriber::layer::SubscriberExt;
 
+use crate::checkout::checkout;
 use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -76,6 +81,77 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert!(!format!("{spans:?}").contains("secret"), "{spans:?}");
     // At 0% sampling, only requests that the client marks as sampled are traced.
     assert_eq!(collector.spans(None).len(), spans.len());
+}
+
+/// Sends an untraced and a traced request to [`checkout`], and checks that the trace has the spans
+/// of the application, and then the spans `below_transaction`. Returns those nested spans in order.
+async fn trace_checkout(
+    client: &Client,
+    collector: &Collector,
+    below_transaction: &[&str],
+) -> Vec<Span> {
+    let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
+    for header in [("x-request-id", "untraced"), ("traceparent", traceparent.as_str())] {
+        let response = client.send("POST /checkout", &[header], "").await;
+        assert_eq!(response.status, 200, "{response}");
+    }
+    let names =
+        [&["POST /checkout", "checkout", "charge", "transaction"], below_transaction].concat();
+    let nested = wait::until(WAIT_TIMEOUT, "the spans of the checkout", async || {
+        let spans = collector.spans(Some(TRACE_ID));
+        let find = |name: &&str| spans.iter().find(|span| span.name == *name).cloned();
+        names.iter().map(find).collect::<Option<Vec<_>>>().ok_or(format!("{spans:?}"))
+    });
+    let nested = nested.await.unwrap();
+    for (parent, child) in nested.iter().zip(&nested[1..]) {
+        assert_eq!(child.parent_id, parent.id, "{child:?} is not a child of {parent:?}");
+        assert!(child.time_ns.0 >= parent.time_ns.0, "{child:?} starts before {parent:?}");
+        assert!(child.time_ns.1 <= parent.time_ns.1, "{child:?} ends after {parent:?}");
+    }
+    assert_eq!(nested[1].attributes["cart"], "c-1");
+    assert_eq!(nested[2].attributes["target"], "payments");
+    for span in collector.spans(None) {
+        assert!(span.trace_id == TRACE_ID && span.name != "detail", "{span:?}");
+    }
+    nested
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn traces_spans_of_a_handler_and_its_library_above_the_transaction() {
+    let collector = Collector::start().await.unwrap();
+    let address = address::free_address().unwrap();
+    let flags = [collector.trace_endpoint_flag(), format!("--app-listen={address}")];
+    let mut cluster = Cluster::prepare(Options::new(1).flags(flags)).unwrap();
+    cluster.set_program(0, Some(&binary::hosted().unwrap()));
+    cluster.add_flag(0, "--trace-percent=0");
+    // A trace does not depend on the log's level.
+    cluster.add_flag(0, "--log-level=info,hosted=warn,payments=off");
+    cluster.spawn_with(0, |_| {}).unwrap();
+    cluster.wait_ready().await.unwrap();
+    trace_checkout(&Client::new(address), &collector, &["propose"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nodes_that_share_a_subscriber_export_their_own_spans() {
+    let subscriber = tracing_subscriber::registry().with(hearth::trace_layer());
+    tracing::subscriber::set_global_default(subscriber).unwrap();
+    let collector = Collector::start().await.unwrap();
+    let flag = collector.trace_endpoint_flag();
+    let config = Config::new()
+        .set("trace_endpoint", flag.split_once('=').unwrap().1)
+        .set("trace_percent", "0")
+        .set("raft_election_timeout_min", "3s")
+        .set("raft_election_timeout_max", "4s")
+        .set("storage_stall_timeout", "50s");
+    let app = || App::new("shop", "1.0.0").serve(Router::new().route("/checkout", post(checkout)));
+    let cluster = hearth::testing::Cluster::start_with(3, app, config).await.unwrap();
+    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    let address = cluster.url(follower).strip_prefix("http://").unwrap().parse().unwrap();
+    let nested = trace_checkout(&Client::new(address), &collector, &["forward", "propose"]).await;
+    let [request, .., forward, propose] = nested.as_slice() else { panic!("{nested:?}") };
+    assert_eq!(request.node, forward.node);
+    assert_eq!(propose.node, forward.attributes["hearth.leader"]);
+    assert_ne!(propose.node, forward.node);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,6 @@
 //! The exporter that sends spans to a collector, using OTLP over HTTP.
 
+pub(crate) mod layer;
 mod queue;
 
 use std::sync::Arc;
@@ -8,12 +9,17 @@ use std::time::Duration;
 use anyhow::Context;
 use async_trait::async_trait;
 use hearthdb_monitoring::traces::{TraceOptions, Tracer};
+use opentelemetry::KeyValue;
 use opentelemetry_http::hyper::HyperClient;
 use opentelemetry_http::{Bytes, HttpClient, HttpError, Request, Response};
 use opentelemetry_otlp::{Protocol, RetryPolicy, SpanExporter, WithExportConfig, WithHttpConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::resource::EnvResourceDetector;
+use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
 use prometheus::Registry;
 use tokio::runtime::Handle;
 
+use crate::otlp::layer::NodeExporter;
 use crate::otlp::queue::SpanQueue;
 
 /// Timeout for one request to the collector.
@@ -39,7 +45,35 @@ pub(crate) fn tracer(options: &TraceOptions, registry: &Registry) -> anyhow::Res
         .with_retry_policy(RetryPolicy::default().with_max_retries(1))
         .build()
         .context("failed to create the trace exporter")?;
-    Ok(Tracer::new(options.sample_percent, SpanQueue::new(options, exporter, registry)?))
+    let provider = SdkTracerProvider::builder()
+        // The `Tracer` has sampled a request before its first span is created.
+        .with_sampler(Sampler::AlwaysOn)
+        .with_resource(resource(options))
+        .with_span_processor(SpanQueue::new(options, exporter, registry)?)
+        .build();
+    if !layer::is_installed() {
+        tracing::warn!(
+            "trace.endpoint is set, but the program's tracing subscriber exports no spans. Add \
+             hearth::trace_layer() to it, without a global filter that disables the level info"
+        );
+    }
+    Ok(Tracer::new(options.sample_percent, NodeExporter::new(provider, options.version)))
+}
+
+/// Returns the attributes that identify this node in its spans.
+fn resource(options: &TraceOptions) -> Resource {
+    let attributes = [
+        KeyValue::new("service.version", options.version),
+        KeyValue::new("service.instance.id", options.node.clone()),
+    ];
+    // Later sources take precedence. The detector reads `OTEL_RESOURCE_ATTRIBUTES`.
+    let name = std::env::var("OTEL_SERVICE_NAME").ok().filter(|name| !name.is_empty());
+    Resource::builder()
+        .with_service_name("hearth")
+        .with_attributes(attributes)
+        .with_detector(Box::new(EnvResourceDetector::new()))
+        .with_attributes(name.map(|name| KeyValue::new("service.name", name)))
+        .build()
 }
 
 /// An HTTP client that runs its requests on the Tokio runtime, because the batch export thread has

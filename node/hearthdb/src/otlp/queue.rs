@@ -1,23 +1,20 @@
-//! Exports spans to the collector in batches.
+//! Counts the spans that the SDK's batch processor sends, fails to send or has no capacity for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use hearthdb_monitoring::metrics::counter_vec;
-use hearthdb_monitoring::traces::{AttributeValue, SpanKind, SpanRecord, SpanSink, TraceOptions};
-use opentelemetry::trace::{self, SpanContext, SpanId, Status, TraceFlags, TraceState};
-use opentelemetry::{InstrumentationScope, KeyValue};
+use hearthdb_monitoring::traces::{SHUTDOWN_TIMEOUT, TraceOptions};
+use opentelemetry::Context;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
-use opentelemetry_sdk::resource::EnvResourceDetector;
 use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, SpanData, SpanEvents, SpanExporter, SpanLinks,
-    SpanProcessor,
+    BatchConfigBuilder, BatchSpanProcessor, Span, SpanData, SpanExporter, SpanProcessor,
 };
 use prometheus::{IntCounter, Registry};
 
-/// Maximum number of queued spans, about 4 MiB.
+/// Maximum number of queued spans.
 const QUEUE_SPANS_MAX: usize = 8192;
 /// Maximum number of spans per request to the collector.
 const BATCH_SPANS_MAX: usize = 512;
@@ -39,7 +36,6 @@ struct ExportStats {
 #[derive(Debug)]
 pub(super) struct SpanQueue {
     processor: BatchSpanProcessor,
-    scope: InstrumentationScope,
     stats: Arc<ExportStats>,
 }
 
@@ -70,72 +66,34 @@ impl SpanQueue {
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
         let counting = CountingExporter { exporter, stats: Arc::clone(&stats) };
-        let mut processor = BatchSpanProcessor::new(counting, batch_config);
-        let attributes = [
-            KeyValue::new("service.version", options.version),
-            KeyValue::new("service.instance.id", options.node.clone()),
-        ];
-        // Later sources take precedence. The detector reads `OTEL_RESOURCE_ATTRIBUTES`.
-        let name = std::env::var("OTEL_SERVICE_NAME").ok().filter(|name| !name.is_empty());
-        let resource = Resource::builder()
-            .with_service_name("hearth")
-            .with_attributes(attributes)
-            .with_detector(Box::new(EnvResourceDetector::new()))
-            .with_attributes(name.map(|name| KeyValue::new("service.name", name)))
-            .build();
-        processor.set_resource(&resource);
-        let scope = InstrumentationScope::builder("hearth").with_version(options.version).build();
-        Ok(Self { processor, scope, stats })
-    }
-
-    fn convert(&self, span: SpanRecord) -> SpanData {
-        let attributes = span.attributes.into_iter().map(|(name, value)| match value {
-            AttributeValue::Integer(number) => KeyValue::new(name, number),
-            AttributeValue::Text(text) => KeyValue::new(name, text),
-        });
-        SpanData {
-            span_context: SpanContext::new(
-                span.context.trace_id.into(),
-                span.context.span_id.into(),
-                TraceFlags::SAMPLED,
-                false,
-                TraceState::default(),
-            ),
-            parent_span_id: span.parent_id.map_or(SpanId::INVALID, SpanId::from),
-            parent_span_is_remote: span.kind == SpanKind::Server && span.parent_id.is_some(),
-            span_kind: match span.kind {
-                SpanKind::Internal => trace::SpanKind::Internal,
-                SpanKind::Client => trace::SpanKind::Client,
-                SpanKind::Server => trace::SpanKind::Server,
-            },
-            name: span.name,
-            start_time: span.start_time,
-            end_time: SystemTime::now(),
-            attributes: attributes.collect(),
-            dropped_attributes_count: 0,
-            events: SpanEvents::default(),
-            links: SpanLinks::default(),
-            status: span.error.map_or(Status::Unset, Status::error),
-            instrumentation_scope: self.scope.clone(),
-        }
+        Ok(Self { processor: BatchSpanProcessor::new(counting, batch_config), stats })
     }
 }
 
-impl SpanSink for SpanQueue {
+impl SpanProcessor for SpanQueue {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
+
     /// Queues `span` for export, or drops it if the queue is full.
-    fn push(&self, span: SpanRecord) {
+    fn on_end(&self, span: SpanData) {
         if self.stats.queued.fetch_add(1, Ordering::Relaxed) >= QUEUE_SPANS_MAX {
             self.stats.queued.fetch_sub(1, Ordering::Relaxed);
             self.stats.dropped.inc();
             return;
         }
-        self.processor.on_end(self.convert(span));
+        self.processor.on_end(span);
     }
 
-    fn close(&self, timeout: Duration) {
-        if let Err(error) = self.processor.shutdown_with_timeout(timeout) {
-            tracing::debug!(%error, "failed to export the remaining spans");
-        }
+    fn force_flush(&self) -> OTelSdkResult {
+        self.processor.force_flush()
+    }
+
+    /// A provider that is dropped without a shutdown would otherwise wait for five seconds.
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.processor.shutdown_with_timeout(timeout.min(SHUTDOWN_TIMEOUT))
+    }
+
+    fn set_resource(&mut self, resource: &Resource) {
+        self.processor.set_resource(resource);
     }
 }
 
@@ -184,8 +142,11 @@ impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
 
 #[cfg(test)]
 mod tests {
-    use hearthdb_monitoring::traces::TraceContext;
+    use std::time::Instant;
+
+    use opentelemetry::trace::{Tracer, TracerProvider};
     use opentelemetry_sdk::error::OTelSdkError;
+    use opentelemetry_sdk::trace::SdkTracerProvider;
 
     use super::*;
 
@@ -209,20 +170,19 @@ mod tests {
             version: "1.2.3",
         };
         let queue = SpanQueue::new(&options, Unreachable, &Registry::new()).unwrap();
+        let stats = Arc::clone(&queue.stats);
+        let provider = SdkTracerProvider::builder().with_span_processor(queue).build();
+        let tracer = provider.tracer("test");
         let total = 20_000;
-        for span_id in 1..=total {
-            queue.push(SpanRecord {
-                name: "request".into(),
-                kind: SpanKind::Server,
-                context: TraceContext { trace_id: 1, span_id },
-                parent_id: None,
-                start_time: SystemTime::now(),
-                attributes: Vec::new(),
-                error: None,
-            });
+        for _ in 0..total {
+            drop(tracer.start("request"));
         }
-        queue.close(Duration::from_secs(60));
-        let ExportStats { sent, failed, dropped, .. } = &*queue.stats;
+        let ExportStats { queued, sent, failed, dropped, .. } = &*stats;
+        assert!(queued.load(Ordering::Relaxed) <= QUEUE_SPANS_MAX);
+        let deadline = Instant::now() + Duration::from_secs(60);
+        while failed.get() + dropped.get() < total && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(10));
+        }
         assert_eq!(sent.get(), 0);
         assert!(dropped.get() > 0);
         assert_eq!(failed.get() + dropped.get(), total);

@@ -30,7 +30,6 @@ use axum::routing::future::RouteFuture;
 use futures_util::FutureExt;
 use hearthdb_api::headers::{HEARTH_IDEMPOTENT_REPLAY, PROBLEM_JSON};
 use hearthdb_monitoring::logs::with_request_id;
-use hearthdb_monitoring::traces::{self, Span};
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::request_id::request_id;
 use hearthdb_server::request::problem::Problem;
@@ -45,6 +44,7 @@ pub use role::{Principal, RequireRole, Role};
 pub use sse::sse;
 use tower::Service;
 use tower::layer::layer_fn;
+use tracing::{Instrument, Span};
 
 use crate::exchange::InFlightGuard;
 use crate::{problem_details, request_span};
@@ -139,7 +139,7 @@ impl Exchange {
             None => with_request_id(self.id.clone(), handler).await,
             Some(span) => {
                 let handler = with_request_id(self.id.clone(), handler);
-                Box::pin(traces::with_context(span.context(), handler)).await
+                Box::pin(handler.instrument(Span::clone(span))).await
             }
         };
         let Ok(mut response) =
@@ -168,8 +168,8 @@ impl Exchange {
             status = status.as_u16(), duration_ms = to_logged_ms(elapsed),
             "request"
         );
-        if let (Some(tracer), Some(span)) = (&node.tracer, span) {
-            request_span::end(tracer, *span, &mut response);
+        if let Some(span) = span {
+            request_span::end(*span, &mut response);
         }
         response
     }

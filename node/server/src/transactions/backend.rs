@@ -6,12 +6,14 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearthdb_api::cluster::ClusterClock;
+use hearthdb_monitoring::traces;
 use hearthdb_raft::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
     ReadSet, Subscription, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Result};
+use tracing::Span;
 
 use crate::request::jobs;
 use crate::transactions::attempt::LocalAttempt;
@@ -34,6 +36,13 @@ impl Backend for LocalStore {
 
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
         Box::pin(async move { Ok(self.watch(prefix, after).await?) })
+    }
+
+    fn transaction_span(&self) -> Span {
+        match traces::is_sampled() {
+            true => tracing::info_span!(target: traces::TARGET, "transaction"),
+            false => Span::none(),
+        }
     }
 
     fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>> {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tracing::Instrument;
 
 use crate::backend::{Attempt, Backend, CommitOutcome, Progress};
 use crate::transaction::Transaction;
@@ -125,8 +126,17 @@ impl Store {
         .await
     }
 
+    /// Runs a transaction within its span.
+    fn run<R, E, F>(&self, progress: Progress, body: F) -> impl Future<Output = Result<R, E>>
+    where
+        F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
+        E: From<Error>,
+    {
+        self.retry(progress, body).instrument(self.0.transaction_span())
+    }
+
     /// The retry loop of every transaction.
-    async fn run<R, E, F>(&self, mut progress: Progress, body: F) -> Result<R, E>
+    async fn retry<R, E, F>(&self, mut progress: Progress, body: F) -> Result<R, E>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hearthdb_monitoring::traces;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::indexes::Phase;
 use tokio::time::Instant;
@@ -92,8 +93,8 @@ impl RaftStore {
         if self.state.is_discarded() {
             return Err(ReadError::AwaitingSnapshot);
         }
-        let tracer = self.options.tracer.as_ref();
-        let _span = tracer.and_then(|tracer| tracer.current_child_span("read index"));
+        let _span =
+            traces::is_sampled().then(|| tracing::info_span!(target: traces::TARGET, "read index"));
         let started = Instant::now();
         let deadline = started + self.options.request_timeout;
         let no_leader = || match self.membership.removal_reason() {

@@ -140,7 +140,6 @@ fn create_router(
         read_index: Arc::new(read_index),
         metrics: Arc::clone(&metrics.consensus),
         peers: Arc::clone(peers),
-        tracer: options.tracer.clone(),
     };
     (Arc::new(router), task)
 }
