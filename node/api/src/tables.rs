@@ -12,6 +12,36 @@ use crate::open_enum::open_enum;
 pub const CATALOG_PREFIX: &str = "hearth/tables/";
 /// Maximum number of parts of a row's name.
 pub const KEY_PARTS_MAX: usize = 4;
+/// The prefix of the rows that Hearth itself writes, such as jobs and the catalog.
+pub const OWN_PREFIX: &str = "hearth/";
+/// Maximum size of a table's prefix. One transaction records all tables of an application.
+const PREFIX_BYTES_MAX: usize = 256;
+
+/// Checks the prefix of a table that an application declares or an import creates.
+///
+/// # Errors
+/// Returns the rest of a sentence that begins with the table, and the remedy.
+pub fn check_prefix(prefix: &str) -> Result<(), String> {
+    if prefix.len() > PREFIX_BYTES_MAX {
+        let bytes = prefix.len();
+        Err(format!("has a prefix of {bytes} bytes; the limit is {PREFIX_BYTES_MAX}. Shorten it"))
+    } else if prefix.starts_with('\0') {
+        Err("has a prefix that begins with NUL. Change it".to_owned())
+    } else if OWN_PREFIX.starts_with(prefix) {
+        Err(format!(
+            "would contain Hearth's own rows under {OWN_PREFIX:?}. Give it another prefix, which ends \
+             with a separator"
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+/// Returns whether the rows of the table with the prefix `inner` would also be rows of another, with
+/// the prefix `outer`.
+pub fn is_inside(inner: &str, outer: &str) -> bool {
+    inner != outer && inner.starts_with(outer)
+}
 
 /// A table, as an import or the release that started last has declared it, unless that is stale. It is
 /// only a hint for tools: nothing keeps other programs from writing other rows.

@@ -10,7 +10,9 @@ use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::kv::Consistency;
 use hearth_client::tables::{KeyColumn, KeyType, TableList, TableSummary};
-use hearthdb_api::tables::{CATALOG_PREFIX, KEY_PARTS_MAX, TableInfo};
+use hearthdb_api::tables::{
+    CATALOG_PREFIX, KEY_PARTS_MAX, OWN_PREFIX, TableInfo, check_prefix, is_inside,
+};
 use hearthdb_model::index::Field;
 use hearthdb_store::schema::encode_plain_name;
 use serde_json::json;
@@ -29,10 +31,6 @@ use crate::support::output::Output;
 use crate::support::text::format_count;
 
 const JSON: &str = "application/json";
-/// The prefix of the rows that Hearth itself writes.
-const OWN_PREFIX: &str = "hearth/";
-/// The same limit as for `App::table`.
-const PREFIX_BYTES_MAX: usize = 256;
 
 /// Writes the rows of a table from JSON lines.
 #[derive(Debug, clap::Args)]
@@ -166,15 +164,15 @@ fn has_key_types(table: &TableSummary) -> bool {
 
 /// The rows of a new table must not also be those of another.
 fn check_new_prefix(tables: &TableList, prefix: &str) -> Result<(), String> {
-    if prefix == "/" || prefix.len() > PREFIX_BYTES_MAX || prefix.contains(char::is_control) {
+    if prefix == "/" || prefix.contains(char::is_control) {
+        let prefix = quote(prefix);
         return Err(format!(
-            "the prefix {} is invalid. Use a name of up to {PREFIX_BYTES_MAX} bytes without control \
-             characters",
-            quote(prefix)
+            "the prefix {prefix} is invalid. Use a name without control characters"
         ));
     }
+    check_prefix(prefix).map_err(|reason| format!("the table {} {reason}", quote(prefix)))?;
     let mut others = tables.items.iter().map(|table| table.prefix.as_str()).chain([OWN_PREFIX]);
-    match others.find(|other| other.starts_with(prefix) || prefix.starts_with(other)) {
+    match others.find(|other| is_inside(other, prefix) || is_inside(prefix, other)) {
         Some(other) => {
             Err(format!("the table {prefix} would overlap {other}. Choose another name"))
         }

@@ -25,6 +25,7 @@ use std::mem;
 use std::sync::Arc;
 
 use anyhow::anyhow;
+use hearthdb_api::tables::{check_prefix, is_inside};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::backend::Declaration;
@@ -41,11 +42,8 @@ use crate::schema::guard::ReleaseGuard;
 use crate::schema::indexes::Builds;
 use crate::schema::release::Release;
 
-/// The prefix of the rows that Hearth itself writes, such as jobs and the catalog.
-const OWN_PREFIX: &str = "hearth/";
-/// Maximum number of tables, and size of a prefix. One transaction records them all.
+/// Maximum number of tables. One transaction records them all.
 const TABLES_MAX: usize = 400;
-const PREFIX_BYTES_MAX: usize = 256;
 
 impl App {
     /// Declares a table. [`App::index`] and [`App::backfill`] do that too.
@@ -315,21 +313,9 @@ fn check_prefixes(tables: &[TableDeclaration]) -> Result<(), String> {
     }
     for outer in tables {
         let TableDeclaration { prefix, type_name, .. } = outer;
-        if prefix.len() > PREFIX_BYTES_MAX || prefix.starts_with('\0') {
-            return Err(format!(
-                "the prefix of the table {prefix:?} begins with NUL, or has over {PREFIX_BYTES_MAX} \
-                 bytes. Change it"
-            ));
-        }
-        if OWN_PREFIX.starts_with(prefix) {
-            return Err(format!(
-                "the table {prefix:?} ({type_name}) would contain Hearth's own rows under \
-                 {OWN_PREFIX:?}. Give it another prefix, which ends with a separator"
-            ));
-        }
-        let is_inside =
-            |inner: &&TableDeclaration| inner.prefix != *prefix && inner.prefix.starts_with(prefix);
-        if let Some(inner) = tables.iter().find(is_inside) {
+        check_prefix(prefix)
+            .map_err(|reason| format!("the table {prefix:?} ({type_name}) {reason}"))?;
+        if let Some(inner) = tables.iter().find(|inner| is_inside(&inner.prefix, prefix)) {
             return Err(format!(
                 "the table {:?} ({}) is inside the table {prefix:?} ({type_name}), whose lists and \
                  indexes would include its rows. Change one prefix, and end both with a separator",
