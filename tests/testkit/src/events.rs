@@ -46,12 +46,6 @@ impl EventStream {
         Ok(Self { response, received: Vec::new(), scanned: 0, id: String::new(), heartbeats: 0 })
     }
 
-    /// Returns the last ID received, with or without an event, which is the position to resume
-    /// after.
-    pub fn last_id(&self) -> &str {
-        &self.id
-    }
-
     /// Returns the number of heartbeats that preceded the last event read, or the end of the
     /// stream.
     pub fn heartbeats(&self) -> u32 {

@@ -372,10 +372,17 @@ fn reloads_token_file() {
     node.signal(rustix::process::Signal::HUP);
     node.await_log("the previous version stays in use");
     assert_eq!(status_as(&node, &reader, "GET /cpu", ""), 200);
-    replace(&token_entry('3', "admin", "admin", ""));
+
+    // During a rotation, the file has an old and a new token of the same name.
+    let created = create_token(&node, r#"{"name":"shop","role":"read"}"#);
+    replace(&(token_entry('3', "admin", "admin", "") + &token_entry('8', "admin", "admin", "")));
     node.wait_until("the removed token is rejected", || {
+        assert_eq!(status_as(&node, &created, "GET /cpu", ""), 200);
         status_as(&node, &reader, "GET /cpu", "") == 401
     });
+    for kept in [token('3'), token('8'), created] {
+        assert_eq!(status_as(&node, &kept, "GET /cpu", ""), 200);
+    }
 }
 
 #[test]

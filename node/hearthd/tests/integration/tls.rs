@@ -1,8 +1,10 @@
 //! HTTPS on a real node: handshakes, client certificates and certificate reloading.
 
 use std::io::{self, Read, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 
+use hearthdb_testkit::http::raw;
 use rcgen::{
     BasicConstraints, CertificateParams, CertifiedIssuer, DnType, ExtendedKeyUsagePurpose, IsCa,
     KeyPair,
@@ -112,15 +114,22 @@ fn client_config(roots: &[&Ca], identity: Option<(String, KeyPair)>) -> Arc<Clie
     })
 }
 
+fn connect(
+    node: &TestNode,
+    client: &Arc<ClientConfig>,
+) -> StreamOwned<ClientConnection, TcpStream> {
+    let name = ServerName::try_from("node.example").unwrap();
+    let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
+    StreamOwned::new(connection, node.connect())
+}
+
 /// Sends a request on a new connection and returns the response and the kind of handshake.
 fn https_get(
     node: &TestNode,
     client: &Arc<ClientConfig>,
     path: &str,
 ) -> io::Result<(String, Option<HandshakeKind>)> {
-    let name = ServerName::try_from("node.example").unwrap();
-    let connection = ClientConnection::new(Arc::clone(client), name).unwrap();
-    let mut stream = StreamOwned::new(connection, node.connect());
+    let mut stream = connect(node, client);
     write!(stream, "GET {path} HTTP/1.1\r\nhost: node.example\r\nconnection: close\r\n\r\n")?;
     let mut response = String::new();
     // Fails if the connection closes without a TLS `close_notify` (RFC 9112, section 9.8).
@@ -153,7 +162,8 @@ fn certificates_authenticate_both_sides() {
 }
 
 /// Rotates the CA without downtime. Both CAs are trusted during the transition. Afterwards, a TLS
-/// session established under the old CA can no longer be resumed.
+/// session established under the old CA can no longer be resumed. A client that has moved to the new
+/// CA sees no error, on an open connection or on new ones.
 #[test]
 fn rotates_ca_without_restart() {
     let (old, new) = (new_ca("old"), new_ca("new"));
@@ -176,15 +186,31 @@ fn rotates_ca_without_restart() {
     node.wait_until("the new CA is accepted", || authenticate(&new_client).is_some());
     assert!(authenticate(&old_client).is_some());
 
+    let mut open_connection = connect(&node, &new_client);
+    let mut assert_served = || {
+        write!(open_connection, "HEAD /v1/kv HTTP/1.1\r\nhost: node.example\r\n\r\n").unwrap();
+        assert_status(&raw::read_until(&mut open_connection, "\r\n\r\n").unwrap(), 200);
+        let without_session = client_config(&[&old, &new], identity(&new));
+        assert!(authenticate(&without_session).is_some());
+    };
+    node.wait_until("the store serves reads", || {
+        https_get(&node, &new_client, "/readyz").unwrap().0.starts_with("HTTP/1.1 200")
+    });
+    assert_served();
+
     files.write_server_certificate(&new);
     files.write("clients", &new.pem());
-    node.wait_until("the old CA is rejected", || authenticate(&old_client).is_none());
+    node.wait_until("the old CA is rejected", || {
+        assert_served();
+        authenticate(&old_client).is_none()
+    });
     assert!(authenticate(&new_client).is_some());
     // The server certificate changes too, possibly only after another reload. Using a new client
     // each time prevents session resumption.
     let is_rejected =
         || https_get(&node, &client_config(&[&old], identity(&new)), "/livez").is_err();
     node.wait_until("the old certificate is replaced", is_rejected);
+    assert_served();
 }
 
 #[test]

@@ -62,4 +62,3 @@ mod transactions;
 mod ttl;
 mod value_files;
 mod wall_clock;
-mod watch;

@@ -1,13 +1,12 @@
 //! Process control and measurements for Linux, with glibc or musl.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command};
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use procfs::net::TcpState;
 use procfs::process::Process;
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getpid, getppid, prlimit, set_parent_process_death_signal,
@@ -76,16 +75,4 @@ pub fn cpu_time(process: &str) -> Result<Duration> {
     };
     ensure!(is_read, "cannot read the CPU clock of process {process}");
     Ok(Duration::new(time.tv_sec.try_into()?, time.tv_nsec.try_into()?))
-}
-
-/// Counts the connections to the IPv4 `address` with data that the server has not read.
-///
-/// # Errors
-/// `/proc/net/tcp` cannot be read or parsed.
-pub fn count_unread_connections(address: SocketAddr) -> Result<usize> {
-    Ok(procfs::net::tcp()?
-        .iter()
-        .filter(|socket| socket.local_address == address && socket.state == TcpState::Established)
-        .filter(|socket| socket.rx_queue > 0)
-        .count())
 }

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::mem::MaybeUninit;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -57,14 +57,6 @@ pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
 /// The physical footprint excludes clean file-backed pages.
 pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
     Ok(resource_usage(pid)?.ri_phys_footprint)
-}
-
-/// Counts the connections to `address` with data that the server has not read.
-///
-/// # Errors
-/// Always: this measurement needs Linux.
-pub fn count_unread_connections(_address: SocketAddr) -> Result<usize> {
-    bail!("listing the sockets of other processes needs Linux (/proc/net/tcp)")
 }
 
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.

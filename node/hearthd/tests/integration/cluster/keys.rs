@@ -1,10 +1,10 @@
-//! ETags, page cursors and idempotency keys from one node are valid on the others. The transcripts
-//! of the node cover each request on its own.
+//! ETags, page cursors, event IDs and idempotency keys from one node are valid on the others. The
+//! transcripts of the node cover each request on its own.
 
 use hearthdb_testkit::Options;
 use serde_json::json;
 
-use crate::fixture::{assert_error, start_cluster};
+use crate::fixture::{assert_error, next_event, start_cluster};
 
 #[tokio::test]
 async fn nodes_share_etags_pages_and_idempotency_keys() {
@@ -64,4 +64,39 @@ async fn nodes_share_etags_pages_and_idempotency_keys() {
     }
     let reused = b.send("PUT /v1/kv/x", &once, "x").await;
     assert_error(&reused, 422, "idempotency_key_reused");
+}
+
+/// Each event is read from the next node, so the watch also resumes within a transaction and within a
+/// prefix delete. One node has restarted, and has rebuilt its events.
+#[tokio::test]
+async fn watch_resumes_on_any_node_after_any_event() {
+    let mut cluster = start_cluster(Options::stable_leader()).await;
+    let writer = cluster.client(0).patient();
+    let put = |key: &str| json!({"op": "put", "key": key, "text": "v"});
+    let delete = json!({"op": "delete", "key": "w/b"});
+    let txn =
+        json!({"then": [put("w/a"), put("unwatched"), put("w/b"), delete, put("w/b"), put("w/a")]});
+    let first = writer.send_ok("POST /v1/txn", txn).await["revision"].clone();
+    let second = writer.send_ok("DELETE /v1/kv?prefix=w/", "").await["revision"].clone();
+    let follower = (cluster.leader().await.unwrap() + 1) % 3;
+    cluster.kill_and_restart(follower).await.unwrap();
+
+    let expected = [
+        json!([first, "put", "w/a", true]),
+        json!([first, "put", "w/b", true]),
+        json!([first, "delete", "w/b", false]),
+        json!([first, "put", "w/b", true]),
+        json!([first, "put", "w/a", false]),
+        json!([second, "delete", "w/a", false]),
+        json!([second, "delete", "w/b", false]),
+    ];
+    let mut last_id = "0".to_owned();
+    for (expected, node) in expected.iter().zip(cluster.clients().iter().cycle()) {
+        let mut events = node.watch("w/", &last_id).await.unwrap();
+        let event = next_event(&mut events).await;
+        let data = &event.data;
+        let is_created = data["created"] == true;
+        assert_eq!(&json!([data["revision"], event.kind, data["key"], is_created]), expected);
+        last_id = event.id;
+    }
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use hearthdb_testkit::Options;
-use hearthdb_testkit::http::Client;
+use hearthdb_testkit::http::{Client, raw};
 
 use crate::fixture::{
     assert_error, leader_and_followers, put_eventually, start_cluster, wait_until,
@@ -56,4 +56,27 @@ async fn isolated_node_serves_only_stale_reads_and_reports_staleness() {
         staleness_ms(&client).await.is_ok_and(|ms| ms < 500)
     })
     .await;
+}
+
+/// The reads wait in the sockets of the paused leader, so it finds them as soon as it resumes, when it
+/// may not yet know that it has been replaced.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_leader_serves_no_stale_read_when_it_resumes() {
+    let mut cluster = start_cluster(Options::default()).await;
+    let [leader, follower, other] = leader_and_followers(&mut cluster).await;
+    put_eventually(&cluster.client(leader), "k", "old").await;
+
+    cluster.pause(leader).unwrap();
+    cluster.leader_among(&[follower, other]).await.unwrap();
+    put_eventually(&cluster.client(follower), "k", "new").await;
+    let address = cluster.node(leader).http;
+    let request = raw::format_request("GET /v1/kv/k", &[], "");
+    let reads = Vec::from_iter((0..30).map(|_| raw::send(address, &request).unwrap()));
+    cluster.resume(leader).unwrap();
+
+    for mut read in reads {
+        let response = raw::read_to_end(&mut read).unwrap();
+        let is_current = response.ends_with("\r\n\r\nnew");
+        assert!(is_current || raw::parse_status(&response).unwrap() >= 500, "{response}");
+    }
 }
