@@ -24,7 +24,7 @@ const TIMESTAMP_BYTES: usize = 27;
 pub struct RecentLogLimits {
     /// `log.recent_lines_max`: maximum number of lines.
     pub lines_max: usize,
-    /// `log.recent_bytes_max`: maximum total size of the lines.
+    /// Maximum total size of the lines.
     pub bytes_max: usize,
 }
 

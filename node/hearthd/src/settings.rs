@@ -19,6 +19,8 @@ use tokio::sync::Semaphore;
 const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 /// Maximum share of one core that each compute endpoint uses to precompute results.
 const POOL_CPU_PERCENT: u32 = 10;
+/// Maximum number of open file descriptors of each local program process (`RLIMIT_NOFILE`).
+const PROGRAM_FILES_MAX: u64 = 256;
 
 #[derive(clap::Args)]
 #[doc(hidden)]
@@ -55,9 +57,6 @@ pub struct ComputeSettings {
     /// Maximum writable memory of each local program process (RLIMIT_DATA)
     #[arg(long, default_value = "1GiB", value_name = "SIZE", value_parser = parse_bytes)]
     compute_local_program_memory_bytes_max: u64,
-    /// Maximum number of open file descriptors of each local program process (RLIMIT_NOFILE)
-    #[arg(long, hide = true, default_value_t = 256, value_name = "N")]
-    compute_local_program_files_max: u64,
     /// Maximum size of a file that the local program writes (RLIMIT_FSIZE)
     #[arg(long, default_value = "64MiB", value_name = "SIZE", value_parser = parse_bytes)]
     compute_local_program_file_bytes_max: u64,
@@ -164,7 +163,7 @@ impl ComputeSettings {
             queue_max: self.compute_local_program_queue_max,
             output_bytes_max: 64 << 10,
             memory_bytes_max: self.compute_local_program_memory_bytes_max,
-            files_max: self.compute_local_program_files_max,
+            files_max: PROGRAM_FILES_MAX,
             file_bytes_max: self.compute_local_program_file_bytes_max,
             pool: PoolConfig {
                 size: self.compute_local_program_pool.unwrap_or(pool_default),

@@ -10,8 +10,7 @@ use crate::support::output::Output;
 /// Promotes a learner to a voter.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Members added as voters are promoted automatically once they have caught up, \
-        unless cluster.auto_promote is off.\n\
+    after_help = "Members added as voters are promoted automatically once they have caught up.\n\
         With -o json: the response of POST /v1/cluster/members/{member}/promote."
 )]
 pub struct Promote {

@@ -33,7 +33,7 @@ pub struct LocalProgramConfig {
     pub output_bytes_max: usize,
     /// `compute.local_program.memory_bytes_max`: maximum writable memory per process.
     pub memory_bytes_max: u64,
-    /// `compute.local_program.files_max`: maximum number of open file descriptors per process.
+    /// Maximum number of open file descriptors per process.
     pub files_max: u64,
     /// `compute.local_program.file_bytes_max`: maximum size of a file that the program writes.
     pub file_bytes_max: u64,

@@ -279,7 +279,6 @@ fn errors_name_the_flag() {
         ("--join a:0", "for --join: cannot connect to port 0"),
         ("--replace n2", "--replace: requires join"),
         ("--cluster-role leader", "for --cluster-role: must be voter or learner"),
-        ("--cluster-auto-promote maybe", "for --cluster-auto-promote"),
         (
             "--cluster-remove-dead-after 5s",
             "--cluster-remove-dead-after: 5s is less than ten times raft.election_timeout_max (6s)",
@@ -430,6 +429,20 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
 }
 
 #[test]
+fn removed_setting_is_an_error_in_every_form() {
+    let file = file("[cluster]\nauto_promote = false");
+    let path = file.path().to_str().unwrap();
+    let variable = "HEARTH_CLUSTER_AUTO_PROMOTE";
+    for (error, name) in [
+        (parse_error(&[], &["--cluster-auto-promote=false"]), "--cluster-auto-promote"),
+        (parse_error(&[(variable, "false")], &[]), variable),
+        (parse_error(&[], &["--config", path]), "line 2: cluster.auto_promote"),
+    ] {
+        assert!(error.contains(&format!("{name}: this setting no longer exists")), "{error}");
+    }
+}
+
+#[test]
 fn printed_config_round_trips() {
     let args = [
         "--name=n2",
@@ -439,7 +452,6 @@ fn printed_config_round_trips() {
         "--replace=n1",
         "--accept-application=old",
         "--cluster-remove-dead-after=1h",
-        "--cluster-auto-promote=false",
         "--http-advertise=h:3",
         "--log-dir=/tmp/x",
         "--log-format=json",

@@ -17,14 +17,8 @@ use crate::config::sources::Source;
 use crate::config::{layers, resolve};
 
 /// The settings of the `tracing` subscriber, which only `App::main` installs.
-const SUBSCRIBER_KEYS: [&str; 6] = [
-    "log_level",
-    "log_format",
-    "log_dir",
-    "log_files_max",
-    "log_recent_lines_max",
-    "log_recent_bytes_max",
-];
+const SUBSCRIBER_KEYS: [&str; 5] =
+    ["log_level", "log_format", "log_dir", "log_files_max", "log_recent_lines_max"];
 
 /// The settings of a node, for [`App::start`](crate::App::start), which validates them.
 ///

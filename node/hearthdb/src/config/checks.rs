@@ -153,7 +153,6 @@ fn check_minimums(s: &Settings) -> Result<(), InvalidSetting> {
         ("http.reads_max", s.http_reads_max as u64),
         ("http.buffer_bytes_max", s.http_buffer_bytes_max.as_u64()),
         ("log.recent_lines_max", s.log_recent_lines_max as u64),
-        ("log.recent_bytes_max", s.log_recent_bytes_max.as_u64()),
         ("log.readers_max", s.log_readers_max as u64),
         ("raft.proposals_max", s.raft_proposals_max as u64),
         ("storage.checkpoint_commands", s.storage_checkpoint_commands),

@@ -25,6 +25,8 @@ const MANUAL_BACKUP_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_BACKUP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
 /// Minimum backup interval, because backup names have a resolution of one second.
 const BACKUP_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Maximum size of the recent log lines that are kept in memory for `/v1/logs`.
+const RECENT_LOG_BYTES_MAX: usize = 4 << 20;
 
 /// Time that a sole initial member waits to be contacted by an existing cluster before it
 /// bootstraps. A leader contacts each member at least every 400 ms, and a leaderless member does so
@@ -166,7 +168,7 @@ impl NodeOptions {
             shutdown_delay: s.shutdown_delay,
             shutdown_quorum_timeout: s.shutdown_quorum_timeout,
             shutdown_timeout: s.shutdown_timeout,
-            log: log_config(s, program)?,
+            log: log_config(s, program),
             slow_request_threshold: s.log_slow_request,
             once_window: s.idempotency_once_window,
             traces: trace_options(s),
@@ -356,9 +358,9 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
     Ok(Some(BackupSchedule { interval, directory, keep: s.backup_keep, disk_free_min }))
 }
 
-fn log_config(s: &Settings, program: &str) -> Result<LogConfig, InvalidSetting> {
+fn log_config(s: &Settings, program: &str) -> LogConfig {
     let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    Ok(LogConfig {
+    LogConfig {
         level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
         format: s.log_format,
         dir: s.log_dir.clone(),
@@ -367,11 +369,11 @@ fn log_config(s: &Settings, program: &str) -> Result<LogConfig, InvalidSetting> 
         lines_max: 4096,
         recent_limits: RecentLogLimits {
             lines_max: s.log_recent_lines_max,
-            bytes_max: to_usize_bytes("log.recent_bytes_max", s.log_recent_bytes_max)?,
+            bytes_max: RECENT_LOG_BYTES_MAX,
         },
         node: s.name.clone(),
         colour: std::io::IsTerminal::is_terminal(&std::io::stdout()) && !no_color,
-    })
+    }
 }
 
 fn trace_options(s: &Settings) -> Option<TraceOptions> {
@@ -455,7 +457,7 @@ fn store_options(s: &Settings) -> StoreOptions {
         replace: s.replace.clone(),
         members: MembershipOptions {
             role: s.cluster_role,
-            auto_promote: s.cluster_auto_promote,
+            auto_promote: true,
             promote_lag_entries: s.cluster_promote_lag,
             remove_dead_after: s.cluster_remove_dead_after,
         },

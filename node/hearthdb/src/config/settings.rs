@@ -4,6 +4,8 @@
 //! flag, environment variable, file entry, help and `--print-config` output are all derived from
 //! the field. A key that mainly tests set has `hide = true`, so only `--print-config` lists it.
 //! `docs/internals/architecture.md` has the remaining steps.
+//!
+//! **To remove a key**, list it in `removed.rs`.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,7 +20,7 @@ use ipnet::IpNet;
 use crate::backups::location::BackupLocation;
 use crate::config::help;
 use crate::config::values::{
-    Bootstrap, InitialCluster, ToToml, parse_bool, parse_bootstrap, parse_log_level, parse_origin,
+    Bootstrap, InitialCluster, ToToml, parse_bootstrap, parse_log_level, parse_origin,
     parse_peer_address, parse_percent, parse_role, parse_size,
 };
 use crate::settings::parse_duration;
@@ -343,9 +345,6 @@ keys! {
         /// Maximum number of recent log lines kept in memory for /v1/logs
         #[arg(hide = true, default_value_t = 10_000, value_name = "N")]
         pub log_recent_lines_max: usize,
-        /// Maximum size of the recent log lines kept in memory for /v1/logs
-        #[arg(default_value = "4MiB", value_name = "SIZE", value_parser = parse_size)]
-        pub log_recent_bytes_max: ByteSize,
         /// Maximum number of concurrent /v1/logs and /v1/diagnose requests, including streaming
         /// (--follow) requests. Further requests get 429
         #[arg(hide = true, default_value_t = 16, value_name = "N")]
@@ -391,15 +390,6 @@ keys! {
         /// member
         #[arg(default_value = "voter", value_name = "ROLE", value_parser = parse_role)]
         pub cluster_role: MemberRole,
-        /// Let the leader automatically promote new members that joined as voters once they have
-        /// caught up
-        #[arg(
-            default_value_t = true,
-            value_name = "true|false",
-            value_parser = parse_bool,
-            action = clap::ArgAction::Set
-        )]
-        pub cluster_auto_promote: bool,
         /// Maximum lag, in log entries, at which a learner can be promoted
         #[arg(hide = true, default_value_t = 1000, value_name = "N")]
         pub cluster_promote_lag: u64,

@@ -41,7 +41,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct MembershipOptions {
     /// The role that this node requests when it joins.
     pub role: MemberRole,
-    /// Whether the leader automatically promotes learners that have the voter role.
+    /// Whether the leader automatically promotes learners that have the voter role. Only the
+    /// simulation turns this off.
     pub auto_promote: bool,
     /// Maximum number of log entries by which a learner may lag and still be promoted. Each entry
     /// holds a batch of commands.

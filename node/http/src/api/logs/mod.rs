@@ -60,8 +60,8 @@ pub(crate) struct LogsQuery {
 
 /// Read logs
 ///
-/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`,
-/// `log.recent_bytes_max`), merged by time. Each line is a JSON object with `timestamp`, `level`,
+/// Returns the recent lines that the members keep in memory (`log.recent_lines_max`, and at most
+/// 4 MiB), merged by time. Each line is a JSON object with `timestamp`, `level`,
 /// `target`, `node`, `message` and any other logged fields. A line with an `unreachable` field
 /// gives the reason that a node's logs are missing. A line with a `missed` field gives the number
 /// of dropped lines.
