@@ -43,7 +43,7 @@ const HINTS: &[(&str, &str)] = &[
     ("lease grant", "kv put KEY VALUE --ttl 60s"),
     ("lease revoke", "session close LEASE_ID"),
     ("lease", "session list"),
-    ("make-mirror", "migrate etcd --help"),
+    ("make-mirror", "backup restore --help"),
     ("version", "--version"),
     ("--cacert", "--ca FILE"),
     ("--password", "--user NAME --password-file FILE"),
@@ -71,6 +71,11 @@ pub(crate) fn add_hint(mut error: Error, args: &[OsString]) -> Error {
         Some((_, example)) => format!("this is etcdctl's syntax; try 'hearth {example}'"),
         None if matches!(words.first(), Some(&("user" | "role" | "auth"))) => {
             "manage users and roles with etcdctl, or try 'hearth token --help'".to_owned()
+        }
+        None if words.first() == Some(&"migrate") => {
+            "save a snapshot with 'etcdctl snapshot save', and restore it with 'hearth backup \
+             restore'; see docs/how-to/switch-from-etcd.md"
+                .to_owned()
         }
         None => return error,
     };
@@ -128,6 +133,7 @@ mod tests {
             ("status --write-out=table", true),
             ("kv get a --nonsense", false),
             ("--user root user list", true),
+            ("migrate etcd --from a:1", true),
             ("token get", false),
         ] {
             let error = parse_line(line).unwrap_err().to_string();

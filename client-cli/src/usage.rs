@@ -90,9 +90,7 @@ fn hide_secrets(mut error: Error, args: &[OsString]) -> Error {
         Some(flag) if flag.starts_with("--") => flag.splitn(2, '=').collect(),
         other => Vec::from_iter(other),
     }));
-    let follows_user = |word: &str| {
-        words.windows(3).any(|it| matches!(it[0], "--user" | "--from-user") && it[2] == word)
-    };
+    let follows_user = |word: &str| words.windows(3).any(|it| it[0] == "--user" && it[2] == word);
     for kind in [ContextKind::InvalidArg, ContextKind::InvalidSubcommand] {
         if let Some(ContextValue::String(word)) = error.get(kind)
             && !word.starts_with('-')

@@ -224,8 +224,6 @@ const MISPLACED_SECRETS: &[&str] = &[
     "--user=u SECRET status",
     "token revoke SECRET",
     "backup inspect s3://u:SECRET@bucket/file",
-    "migrate etcd --from http://u:SECRET@h:1",
-    "migrate etcd --from h:1 --from-user u --from-password-file SECRET",
     "context add new --user u:SECRET",
     "context list",
     "context list -o json",

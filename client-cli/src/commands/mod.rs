@@ -25,7 +25,6 @@ pub mod local_program;
 pub mod lock;
 pub mod logs;
 pub mod man;
-pub mod migrate;
 pub mod queue;
 pub mod security;
 pub mod session;
@@ -119,9 +118,6 @@ pub enum Command {
     /// Save, inspect and restore backups, and export data from them
     #[command(subcommand)]
     Backup(backup::Backup),
-    /// Copy the data of another store into the cluster
-    #[command(subcommand)]
-    Migrate(migrate::Migrate),
     /// Measure the cluster's throughput and latency
     #[command(subcommand)]
     Bench(bench::Bench),
@@ -170,7 +166,6 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
         Command::Cpu(command) => command.run(&connection.client(output)?, output).await,
         Command::LocalProgram(command) => command.run(&connection.client(output)?, output).await,
         Command::Backup(command) => command.run(connection, output).await,
-        Command::Migrate(command) => command.run(&connection.client(output)?, output).await,
         Command::Token(command) => command.run(&connection.client(output)?, output).await,
         Command::Bench(command) => command.run(&connection.client(output)?, output).await,
         Command::Check(command) => command.run(connection, output).await,

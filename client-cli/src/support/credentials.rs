@@ -72,9 +72,6 @@ impl fmt::Debug for Sensitive {
 pub(crate) struct PasswordSources<'a> {
     pub(crate) variable: Option<Sensitive>,
     pub(crate) file: Option<&'a Path>,
-    pub(crate) prompt: &'a str,
-    /// Names the other sources, in case there is no terminal.
-    pub(crate) remedy: &'a str,
 }
 
 impl PasswordSources<'_> {
@@ -93,8 +90,11 @@ impl PasswordSources<'_> {
             (Some(password), _, None) => password.to_owned(),
             (None, Some(password), _) => password.text()?.to_owned(),
             (None, None, Some(file)) => read_secret("password", file, output)?,
-            (None, None, None) => read_password(self.prompt).map_err(|error| {
-                Failure::Usage(format!("cannot prompt for the password: {error}. {}", self.remedy))
+            (None, None, None) => read_password("Password: ").map_err(|error| {
+                Failure::Usage(format!(
+                    "cannot prompt for the password: {error}. Pass --password-file, or use --user \
+                     with HEARTH_PASSWORD"
+                ))
             })?,
         };
         Ok(User { name: name.to_owned(), password })

@@ -159,12 +159,7 @@ impl Client {
         move_leader(MoveLeaderRequest) -> EmptyResponse = MOVE_LEADER;
         authenticate(AuthenticateRequest) -> AuthenticateResponse = AUTHENTICATE;
         health_check(HealthCheckRequest) -> HealthCheckResponse = HEALTH_CHECK;
-        import(ImportRequest) -> ImportResponse = IMPORT;
-        check_import(Accounts) -> MigrationLimits = CHECK_IMPORT;
-        import_accounts(Accounts) -> EmptyResponse = IMPORT_ACCOUNTS;
-        auth_status(EmptyRequest) -> AuthStatusResponse = AUTH_STATUS;
         user_list(EmptyRequest) -> UsersResponse = USER_LIST;
-        role_list(EmptyRequest) -> RolesResponse = ROLE_LIST;
     }
 
     /// Starts the download of a snapshot file.

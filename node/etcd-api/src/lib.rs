@@ -21,8 +21,6 @@ mod tests;
 
 pub use client::Client;
 pub use codec::Codec;
-pub use limits::{
-    IMPORT_BYTES_MAX, IMPORT_KEYS_MAX, JsonScanner, TXN_DEPTH_MAX, TXN_TOTAL_OPS_MAX,
-};
+pub use limits::{JsonScanner, TXN_DEPTH_MAX, TXN_TOTAL_OPS_MAX};
 pub use message::{DecodeError, Message};
 pub use tonic::{Code, Status, Streaming};

@@ -13,12 +13,6 @@ pub const TXN_DEPTH_MAX: usize = 16;
 /// Maximum number of operations and conditions in a transaction, including nested ones.
 pub const TXN_TOTAL_OPS_MAX: usize = 4096;
 
-/// Maximum number of puts and deletes in an import request.
-pub const IMPORT_KEYS_MAX: usize = 1000;
-
-/// Maximum size of the keys and values in an import of more than one key.
-pub const IMPORT_BYTES_MAX: usize = 1 << 20;
-
 /// Maximum number of filters in a watch request. There are only two distinct ones.
 const WATCH_FILTERS_MAX: usize = 64;
 
@@ -36,10 +30,6 @@ pub(crate) const TXN: Limits =
 pub(crate) const WATCH: Limits = Limits { shape: Shape::Watch, ..WATCH_CREATE };
 pub(crate) const WATCH_CREATE: Limits =
     Limits { shape: Shape::WatchCreate, items_max: WATCH_FILTERS_MAX, items_name: Some("filters") };
-pub(crate) const IMPORT: Limits =
-    Limits { shape: Shape::Import, items_max: IMPORT_KEYS_MAX, items_name: Some("keys") };
-pub(crate) const ACCOUNTS: Limits =
-    Limits { shape: Shape::Accounts, items_max: 100_000, items_name: Some("users and roles") };
 pub(crate) const MEMBER_ADD: Limits =
     Limits { shape: Shape::List(1), items_max: 16, items_name: Some("peer URLs") };
 pub(crate) const MEMBER_UPDATE: Limits = Limits { shape: Shape::List(2), ..MEMBER_ADD };
@@ -51,8 +41,6 @@ enum Shape {
     Operation,
     Watch,
     WatchCreate,
-    Import,
-    Accounts,
     /// A message whose only list has this tag.
     List(u32),
 }
@@ -118,10 +106,8 @@ fn count_items(
             decode_varint(&mut content)?;
         }
         let (items, nested) = match (shape, tag) {
-            (Shape::Txn, 1) | (Shape::Import, 2 | 3) => (1, None),
+            (Shape::Txn, 1) => (1, None),
             (Shape::List(list), _) if tag == list => (1, None),
-            (Shape::Accounts, 1) => (1, Some((Shape::List(3), depth))),
-            (Shape::Accounts, 2) => (1, Some((Shape::List(2), depth))),
             (Shape::Txn, 2 | 3) => (1, Some((Shape::Operation, depth))),
             (Shape::Operation, 4) => (0, Some((Shape::Txn, depth + 1))),
             (Shape::Watch, 1) => (0, Some((Shape::WatchCreate, depth))),

@@ -100,11 +100,3 @@ pub const ROLE_REVOKE_PERMISSION: &str = "/etcdserverpb.Auth/RoleRevokePermissio
 pub const HEALTH_CHECK: &str = "/grpc.health.v1.Health/Check";
 /// The streaming form of the standard gRPC health check.
 pub const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
-/// Writes keys with their original revisions. Only Hearth has this method.
-pub const IMPORT: &str = "/hearth.Migration/Import";
-/// Validates users and roles, and returns the limits for an import. Only Hearth has this method.
-pub const CHECK_IMPORT: &str = "/hearth.Migration/CheckImport";
-/// Replaces the users and roles. Only Hearth has this method.
-pub const IMPORT_ACCOUNTS: &str = "/hearth.Migration/ImportAccounts";
-/// Creates a lease without an owner. Only Hearth has this method.
-pub const IMPORT_LEASE: &str = "/hearth.Migration/ImportLease";

@@ -38,9 +38,9 @@ fn round_trip<M: Message + PartialEq + Debug>(message: M) -> Encodings {
     (bytes, json)
 }
 
-/// Exchanged with etcd 3.5.16 over both transports, with shortened headers. Import is Hearth's.
+/// Exchanged with etcd 3.5.16 over both transports, with shortened headers.
 #[rustfmt::skip]
-const GOLDEN: [Golden; 9] = [
+const GOLDEN: [Golden; 8] = [
     golden::<RangeResponse>(
         "0a1a08b298eaf1948386fccd0110cdd2918bd2b881cf8e0118032002\
          12140a016110031803200130fbffffffffffffffff012001",
@@ -89,11 +89,6 @@ const GOLDEN: [Golden; 9] = [
         r#"{"header":{"revision":"3"},"version":"3.5.16","dbSize":"20480",
             "leader":"10276657743932975437","raftIndex":"9","raftTerm":"2","raftAppliedIndex":"9",
             "dbSizeInUse":"16384"}"#,
-    ),
-    golden::<ImportRequest>(
-        "080912050a016118021a016220032801",
-        r#"{"revision_min":"9","puts":[{"key":"YQ==","mod_revision":"2"}],"deletes":["Yg=="],
-            "revision_max":"3","keep_watches":true}"#,
     ),
 ];
 
@@ -225,13 +220,6 @@ fn limits_apply_before_decoding() {
 #[test]
 fn other_requests_are_limited_and_responses_are_not() {
     let too_many = |what: &str| Err(DecodeError::Malformed(format!("too many {what} per request")));
-    let import = |deletes| ImportRequest {
-        puts: vec![KeyValue::default(); IMPORT_KEYS_MAX - 1],
-        deletes: vec![Bytes::new(); deletes],
-        ..ImportRequest::default()
-    };
-    assert_eq!(decode_both(&import(1)), Ok(()));
-    assert_eq!(decode_both(&import(2)), too_many("keys; the limit is 1000"));
     let watch = |filters| WatchRequest {
         request: Some(WatchCommand::Create(WatchCreateRequest {
             filters: vec![300; filters],

@@ -13,8 +13,8 @@ use hearthdb_etcd_api::proto::{
     UserOptions, UsersResponse,
 };
 use hearthdb_raft::{
-    Accounts, Action, Binding, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection,
-    Reply, User,
+    Accounts, Action, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection, Reply,
+    User,
 };
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::security::passwords::{COST_MAX, is_valid_hash};
@@ -277,25 +277,6 @@ pub(super) async fn list_roles(call: &Call, _: EmptyRequest) -> Result<RolesResp
     let view = call.linearizable_view().await?;
     let roles = view.policy.accounts.roles.keys().cloned().collect();
     Ok(RolesResponse { header: call.header(view.revision()), roles })
-}
-
-/// Replaces all users and roles. A migration never disables the users, which would open the cluster.
-pub(super) async fn import(call: &Call, message: proto::Accounts) -> Changed {
-    let (new, store) = (from_message(&message)?, call.store().await?);
-    let edit = |old: &mut Accounts| {
-        // Any client could have created a token by enabling users of its own for a moment. That
-        // changes their revision, so no token can slip in between this check and the write.
-        let view = store.unchecked_view();
-        let is_open = matches!(view.policy.binding(&*call.check()?), Binding::Open);
-        if is_open && new.is_enabled && view.tokens().next().is_some() {
-            let message = "the cluster is open and has API tokens, which would stay valid beside \
-                the imported users. Revoke those in `hearth token list`";
-            return Err(Error::new(Code::FailedPrecondition, message));
-        }
-        *old = Accounts { is_enabled: old.is_enabled || new.is_enabled, ..new.clone() };
-        Ok(())
-    };
-    change(call, "all users and roles".into(), edit).await
 }
 
 /// Converts and validates etcd's accounts. The result has revision 1, or 0 if it is empty.

@@ -54,12 +54,7 @@ pub(super) async fn grant(
             return Err(Error::new(Code::InvalidArgument, message));
         }
     };
-    let written = if call.authorization.action == Action::Administer {
-        call.check_with_leader().await?;
-        call.write_as_node(&op).await?
-    } else {
-        call.write(&op).await?
-    };
+    let written = call.write(&op).await?;
     match written.reply {
         Reply::Written { .. } => Ok(LeaseGrantResponse {
             header: call.header(written.revision),

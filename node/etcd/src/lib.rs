@@ -26,7 +26,6 @@ mod convert;
 mod error;
 mod gateway;
 mod grpc;
-mod import;
 mod kv;
 pub mod leader;
 mod lease;
@@ -44,5 +43,4 @@ mod watch;
 const _: () = {
     assert!(hearthdb_etcd_api::TXN_DEPTH_MAX == hearthdb_raft::TXN_DEPTH_MAX);
     assert!(hearthdb_etcd_api::TXN_TOTAL_OPS_MAX == hearthdb_raft::TXN_TOTAL_OPS_MAX);
-    assert!(hearthdb_etcd_api::IMPORT_KEYS_MAX == hearthdb_raft::IMPORT_KEYS_MAX);
 };

@@ -14,8 +14,7 @@ use crate::call::Call;
 use crate::error::Error;
 use crate::transport::Transport;
 use crate::{
-    accounts, auth, concurrency, grpc, import, kv, lease, maintenance, members, probes, snapshot,
-    watch,
+    accounts, auth, concurrency, grpc, kv, lease, maintenance, members, probes, snapshot, watch,
 };
 
 /// One method of the API.
@@ -153,10 +152,6 @@ pub(super) static METHODS: &[Method] = methods! {
     ROLE_REVOKE_PERMISSION ["auth/role/revoke"]   Administer => unary!(accounts::revoke_permission);
     HEALTH_CHECK       []                         Public     => unary!(probes::health_check);
     HEALTH_WATCH       []                         Public     => stream!(probes::health_watch);
-    IMPORT             []                         Administer => unary!(import::import);
-    CHECK_IMPORT       []                         Administer => unary!(import::check);
-    IMPORT_LEASE       []                         Administer => unary!(lease::grant);
-    IMPORT_ACCOUNTS    []                         Administer => unary!(accounts::import);
 };
 
 /// The name of all probes in metrics, where their failures do not count as errors.
@@ -173,7 +168,7 @@ impl Method {
 
     /// Returns whether only `http.admin_listen` serves the method, if it is set.
     pub(super) fn is_for_operators(&self) -> bool {
-        matches!(self.path, path::SNAPSHOT | path::IMPORT_ACCOUNTS | path::MOVE_LEADER)
+        matches!(self.path, path::SNAPSHOT | path::MOVE_LEADER)
             || self.action == Administer
                 && (self.path.contains(".Auth/") || self.path.contains(".Cluster/"))
     }

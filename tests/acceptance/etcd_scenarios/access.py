@@ -23,7 +23,7 @@ from hearth_node import Node
 
 from .cluster import Cluster
 from .routes import LEASE, MALFORMED, PASSED, ROOT, RPCS, UNAVAILABLE, Client, all_routes
-from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
+from .sandbox import beside_hearthd, ensure, ensure_equal, run, wait_until
 
 GOLDEN = pathlib.Path(__file__).with_suffix(".txt")
 USERS = {"root": None, "app": (2, b"app"), "reader": (0, b"app"), "other": (2, b"other")}
@@ -75,6 +75,12 @@ def add_keys(client):
     call(client, "/v3/lease/grant", ID=LEASE, TTL=3600)
     call(client, "/v3/kv/put", key=b"app/leased", lease=LEASE)
     call(client, "/v3/kv/put", key=b"app/e/0")
+
+
+def protect(client):
+    add_keys(client)
+    add_users(client)
+    call(client, "/v3/auth/enable")
 
 
 def log_in(client):
@@ -324,35 +330,24 @@ def restore(survey):
     survey.record("restored")
 
 
-def migrate(survey):
-    sandbox, voter = survey.sandbox, survey.voter
-    address = Cluster(sandbox, "etcd", nodes=range(1)).endpoints[0]
-    source = Client(None, address)
-    add_keys(source)
-    add_users(source)
-    call(source, "/v3/auth/enable")
+def join(survey):
+    voter = survey.voter
     voter.restart(PATIENT)
     # A joining node stalls at this entry, before the one that enables the users.
     call(voter.anonymous, "/v3/kv/txn", failure=[{"request_put": {"key": b"k", "value": os.urandom(200_000)}}])
-    migration = sandbox.start(
-        "migrate", "env", "HEARTH_FROM_PASSWORD=password-of-root", beside_hearthd("hearth"),
-        "--endpoints", voter.http, "migrate", "etcd", "--follow", "--from", address, "--from-user=root")
-    wait_until("the migration", lambda: "following" in sandbox.log("migrate"))
+    protect(voter.anonymous)
     survey.issue_credentials()
     survey.start_learners(IMPATIENT, is_narrow=True)
     survey.record("joining", is_serving=False)
-    survey.start_learners(PATIENT)
-    survey.record("migrating")
-    ensure(migration.poll() is None, "the migration ended")
-    kill(migration)
-    compare_with_etcd(survey, source)
 
 
 # Hearth may be stricter for these, depending on the patch release of etcd.
 STRICTER = "Compact", "Lease", "Observe", "Status", "Alarm", "MoveLeader"
 
 
-def compare_with_etcd(survey, source):
+def compare_with_etcd(survey):
+    source = Client(None, Cluster(survey.sandbox, "etcd", nodes=range(1)).endpoints[0])
+    protect(source)
     tokens = None, "unknown.1", *log_in(source).values()
     clients = [Client(None, source.etcd, token) for token in tokens]
     for route, row in zip(survey.routes, survey.columns["serving"]):
@@ -402,9 +397,10 @@ def upgrade(survey):
 
 def table(sandbox):
     survey = Survey(sandbox)
-    for states in enable_and_crash, restore, migrate, upgrade:
+    for states in enable_and_crash, restore, join, upgrade:
         states(survey)
         survey.destroy()
+    compare_with_etcd(survey)
     if os.environ.get("HEARTH_TRANSCRIPTS") == "write":
         GOLDEN.write_text(survey.render())
     changes = difflib.unified_diff(GOLDEN.read_text().split("\n"), survey.render().split("\n"), n=0)

@@ -9,12 +9,11 @@ import json
 import os
 import pathlib
 import re
-import signal
 import types
 
 from .api_server import ApiServer, Expired, version
 from .kubernetes import all_objects, paged_list, populate
-from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, kill, run, wait_until
+from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
 
 GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/how-to/switch-from-etcd.md"
 HOSTS = 1, 2, 3
@@ -81,8 +80,8 @@ def round_trip(sandbox):
     # Adjacent blocks are the parts of one step.
     text = GUIDE.read_text().replace("```\n\n```sh\n", "")
     blocks = re.findall(r"^```sh\n(.*?)^```", text, re.M | re.S)
-    (variables, configure, check, start, migrate, stop_writers, repoint, jobs, renew, offline,
-     go_back, repoint_back) = blocks
+    (variables, configure, check, stop_writers, copy, repoint, jobs, renew, go_back,
+     repoint_back) = blocks
     hosts = Hosts(sandbox, variables)
     hosts.follow(PROVISION)
     workload = Workload(hosts)
@@ -90,13 +89,9 @@ def round_trip(sandbox):
     hosts.follow(jobs.replace(":2479", ":2379").replace(":2481", ":2381"))
     sandbox.passed("etcd serves the API server, three users and the jobs")
 
-    hosts.follow(configure + check + start)
-    migration = sandbox.start("migrate", *hosts.shell(1, "exec " + migrate.split("\n", 1)[1]))
-    wait_until("the copy", lambda: migration.poll() or "following" in sandbox.log("migrate"))
+    hosts.follow(configure + check)
     with workload.preserved(), data_preserved(hosts, stop_writers, ETCD_PORT, HEARTH_PORT):
-        migration.send_signal(signal.SIGINT)
-        ensure_equal("exit code of the migration", 0, migration.wait(TIMEOUT_SECONDS))
-        hosts.follow(repoint)
+        hosts.follow(copy + repoint)
     certificate = pathlib.Path(hosts.localize(1, f"{PKI}/apiserver-etcd-client.crt"))
     expiring = certificate.read_text()
     hosts.follow(renew + jobs)
@@ -108,9 +103,9 @@ def round_trip(sandbox):
     sandbox.passed("etcd serves Hearth's snapshot, with the writes since the switch")
 
     with workload.preserved(), data_preserved(hosts, stop_writers, ETCD_PORT, HEARTH_PORT):
-        hosts.follow(offline)
+        hosts.follow(copy)
         hosts.etcdctl(ETCD_PORT, "put late write")
-        comparison = hosts.shell(1, offline[offline.index("keys()"):])
+        comparison = hosts.shell(1, copy[copy.index("keys()"):])
         run(*comparison, status=1)
         hosts.etcdctl(ETCD_PORT, "del late")
         hosts.follow(repoint)

@@ -23,7 +23,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::endpoint::Endpoint;
 use crate::error::Error;
-use crate::tls::verifier::{ServerVerifier, Trust};
+use crate::tls::verifier::ServerVerifier;
 
 /// Follows a message about a failure that an unsupported key or signature algorithm can cause.
 const FEATURE_HINT: &str = if hearthdb_api::crypto::HAS_EXTRA_ECDSA {
@@ -56,15 +56,7 @@ impl Tls {
     /// invalid file.
     pub fn connector(&self) -> Result<TlsConnector, Error> {
         let pinned = self.ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default();
-        self.connector_with(Some((self.load_roots()?, pinned)))
-    }
-
-    /// Like [`Tls::connector`], but accepts any server, including an attacker's.
-    pub fn unverified_connector(&self) -> Result<TlsConnector, Error> {
-        self.connector_with(None)
-    }
-
-    fn connector_with(&self, trust: Option<Trust>) -> Result<TlsConnector, Error> {
+        let verifier = ServerVerifier { roots: self.load_roots()?, pinned };
         let provider = Arc::clone(&hearthdb_api::crypto::PROVIDER);
         let setup_error =
             |error: rustls::Error| Error::tls(format!("cannot set up TLS: {error}"), error);
@@ -72,7 +64,7 @@ impl Tls {
             .with_safe_default_protocol_versions()
             .map_err(setup_error)?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(ServerVerifier { trust }));
+            .with_custom_certificate_verifier(Arc::new(verifier));
         let config = match &self.identity {
             None => config.with_no_client_auth(),
             Some(Identity { cert, key }) => {

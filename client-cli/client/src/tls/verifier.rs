@@ -8,13 +8,12 @@ use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, Error, RootCertStore};
 
-/// The trusted CAs, and the certificates in the CA file.
-pub(super) type Trust = (RootCertStore, Vec<CertificateDer<'static>>);
-
 #[derive(Debug)]
 pub(super) struct ServerVerifier {
-    /// `None` to accept any certificate.
-    pub(super) trust: Option<Trust>,
+    /// The trusted CAs.
+    pub(super) roots: RootCertStore,
+    /// The certificates in the CA file.
+    pub(super) pinned: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for ServerVerifier {
@@ -26,17 +25,16 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some((roots, pinned)) = &self.trust {
-            let parsed = ParsedCertificate::try_from(leaf)?;
-            let all = PROVIDER.signature_verification_algorithms.all;
-            match verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, all) {
-                // rustls refuses a CA as a server, after it has checked the validity period.
-                Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                    if pinned.contains(leaf) => {}
-                result => result?,
+        let Self { roots, pinned } = self;
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        let all = PROVIDER.signature_verification_algorithms.all;
+        match verify_server_cert_signed_by_trust_anchor(&parsed, roots, chain, now, all) {
+            // rustls refuses a CA as a server, after it has checked the validity period.
+            Err(Error::InvalidCertificate(CertificateError::Other(_))) if pinned.contains(leaf) => {
             }
-            verify_server_name(&parsed, name)?;
+            result => result?,
         }
+        verify_server_name(&parsed, name)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -226,8 +226,6 @@ impl ConnectionArgs {
         let sources = PasswordSources {
             variable: self.password.clone(),
             file: self.password_file.as_deref(),
-            prompt: "Password: ",
-            remedy: "Pass --password-file, or use --user with HEARTH_PASSWORD",
         };
         sources.complete(user, output).map(Some)
     }

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 
 use crate::declare::{enums, messages};
-use crate::limits;
 use crate::proto::kv::ResponseHeader;
 
 messages! {
@@ -161,8 +160,8 @@ messages! {
         permissions: repeated Permission = 2,
     }
 
-    /// All users and roles. Only Hearth has this message.
-    Accounts limited by limits::ACCOUNTS {
+    /// All users and roles of a [snapshot](crate::snapshot). Only Hearth has this message.
+    Accounts {
         /// The users, ordered by name.
         users: repeated User = 1,
         /// The roles, ordered by name.

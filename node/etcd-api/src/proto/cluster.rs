@@ -159,20 +159,6 @@ messages! {
         blob: bytes = 3,
     }
 
-    /// The limits of the target of a migration. Only Hearth has this message.
-    MigrationLimits {
-        /// The data quota.
-        data_bytes_max: uint64 = 1,
-        /// The memory quota.
-        memory_bytes_max: uint64 = 2,
-        /// Maximum size of a value.
-        value_bytes_max: uint64 = 3,
-        /// Maximum number of leases that the caller can grant.
-        leases_max: uint64 = 4,
-        /// Maximum number of keys per lease.
-        lease_keys_max: uint64 = 5,
-    }
-
     /// The request of the standard gRPC health service.
     HealthCheckRequest {
         /// Name of a service, or empty for the whole server.

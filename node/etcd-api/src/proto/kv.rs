@@ -185,27 +185,6 @@ messages! {
         /// The responding member and its revision.
         header: ResponseHeader = 1,
     }
-
-    /// Writes keys with their original revisions. Only Hearth has this message.
-    ImportRequest limited by limits::IMPORT {
-        /// The store's revision ends above this one.
-        revision_min: int64 = 1,
-        /// Keys to write.
-        puts: repeated KeyValue = 2,
-        /// Keys to delete.
-        deletes: repeated bytes = 3,
-        /// If the store's revision is above this one, the import fails with `Aborted`.
-        revision_max: int64 = 4,
-        /// Whether the keys then equal the source's at `revision_min`, so that a watch may resume
-        /// after that revision.
-        keep_watches: bool = 5,
-    }
-
-    /// The result of an [`ImportRequest`].
-    ImportResponse {
-        /// The responding member and its revision.
-        header: ResponseHeader = 1,
-    }
 }
 
 oneofs! {

@@ -2,6 +2,8 @@
 
 mod clock;
 mod faults;
+#[cfg(test)]
+mod import_tests;
 mod network;
 
 use std::fmt;

@@ -232,7 +232,7 @@ pub enum Op {
         /// The oldest revision that stays readable.
         revision: u64,
         /// An encoded summary of the deletions that are discarded, or empty. Only the leader's own
-        /// compactions and [`Op::keep_watches`] have one.
+        /// compactions have one, and those that ended a migration from etcd up to release 0.6.0.
         deletions: Bytes,
     },
     /// Ends a session that was not renewed. Only the leader submits this operation.
@@ -244,6 +244,8 @@ pub enum Op {
     /// all history including these changes, which ends the open watches. Fails with
     /// [`Reply::SessionFailed`](crate::command::reply::Reply::SessionFailed) if a key cannot be
     /// attached.
+    ///
+    /// Only releases up to 0.6.0 propose this, during a migration from etcd. Their logs can hold it.
     Import {
         /// The store's revision ends above this one, and above that of every key.
         revision_min: u64,

@@ -6,7 +6,7 @@
 //! happen. It omits only a key that was created and deleted within one revision.
 //!
 //! The leader computes the summary and replicates it with the compaction. Any other compaction
-//! invalidates it. A migration can end with a summary of its own, see [`Op::keep_watches`].
+//! invalidates it. Up to release 0.6.0, a migration from etcd could end with a summary of its own.
 
 use std::io;
 
@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
+#[cfg(test)]
 use crate::command::op::Op;
 use crate::state::contents::{SUMMARY_KEY, State};
 use crate::value_log::deletions::DeletionQuery;
@@ -96,14 +97,12 @@ impl DeletionSummaryV1 {
     }
 }
 
+#[cfg(test)]
 impl Op {
-    /// Returns the operation that lets watches resume after another store's revision `after`. It
-    /// must follow an import that compacted revision `through` and left the keys that the other
-    /// store had at `after`. It has no effect after a later compaction, or before feature level 9.
-    ///
-    /// # Errors
-    /// Fails if the summary cannot be encoded.
-    pub fn keep_watches(after: u64, through: u64) -> Result<Self, CodecError> {
+    /// Returns the operation with which release 0.6.0 let watches resume after etcd's revision
+    /// `after`. It follows an import that compacted revision `through` and left the keys that etcd
+    /// had at `after`. It has no effect after a later compaction, or before feature level 9.
+    pub(crate) fn keep_watches(after: u64, through: u64) -> Result<Self, CodecError> {
         let summary = DeletionSummaryV1 { after, through, ranges: Vec::new() };
         let deletions = codec::encode_v2("deletions", &summary)?.into();
         Ok(Self::Compact { revision: through, deletions })

@@ -99,8 +99,8 @@ fn reject_foreign_format(head: &[u8]) -> Result<(), &'static str> {
         Err("the input is an array, not JSON lines. Convert the output of `consul kv export` with \
             `jq -c '.[] | {key, value_base64: .value}'`")
     } else if first_field == b"header" || first_field == b"kvs" {
-        Err("the output of etcdctl cannot be imported. Use `hearth migrate etcd`, or restore an \
-            etcd snapshot with `hearth backup restore`")
+        Err("the output of etcdctl cannot be imported. Restore an etcd snapshot with \
+            `hearth backup restore`")
     } else {
         Ok(())
     }

@@ -6,7 +6,6 @@ use hearth_client::client::Client;
 use hearth_client::indexes::IndexState;
 use hearth_client::store::{Index, Result, Table};
 use hearthdb_etcd_api::Code;
-use hearthdb_etcd_api::proto::{ImportRequest, KeyValue};
 use hearthdb_testkit::etcd_requests::put_request;
 use hearthdb_testkit::{Cluster, Options};
 use serde_json::{Value, json};
@@ -69,26 +68,8 @@ async fn no_writer_bypasses_an_index_and_a_backup_keeps_it() {
         assert_eq!([&results[0]["code"], &results[0]["index"]], [code, NAME]);
         assert!(results[1]["revision"].is_u64(), "{results}");
 
-        let migrated = KeyValue {
-            key: "users/x".into(),
-            value: value.into(),
-            create_revision: 1,
-            mod_revision: 1,
-            version: 1,
-            lease: 0,
-        };
-        let import = ImportRequest {
-            revision_min: 1,
-            revision_max: 1000,
-            puts: vec![migrated],
-            ..Default::default()
-        };
-        for error in [
-            etcd[2].put(put_request("users/x", value, 0)).await.unwrap_err(),
-            etcd[2].import(import).await.unwrap_err(),
-        ] {
-            assert!(error.code() == grpc_code && error.message().contains(NAME), "{error}");
-        }
+        let error = etcd[2].put(put_request("users/x", value, 0)).await.unwrap_err();
+        assert!(error.code() == grpc_code && error.message().contains(NAME), "{error}");
     }
     assert_contains(&hearth(&cluster, &format!("kv put users/x {TAKEN}")).expect_code(1), [NAME]);
     let lines =

@@ -1,7 +1,6 @@
 //! The etcd v3 API, through Hearth's own gRPC client and the JSON gateway.
 
 mod load;
-mod migrate;
 mod server;
 mod services;
 mod users;

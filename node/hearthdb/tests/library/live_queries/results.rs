@@ -7,9 +7,6 @@ use axum::Router;
 use axum::routing::get;
 use futures_util::{FutureExt, StreamExt};
 use hearth::{Error, Key, Result, Store, Transaction};
-use hearthdb_etcd_api::Client;
-use hearthdb_etcd_api::proto::{ImportRequest, KeyValue};
-use hearthdb_testkit::address::free_address;
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
@@ -96,30 +93,6 @@ async fn expiry_and_bulk_deletes_reach_an_index_query() -> Result<()> {
     assert_eq!(next(&mut counts).await?.value, 1);
     store.put(POSTS.key(1), &post(1, 0)).ttl(Duration::from_millis(100)).await?;
     while next(&mut counts).await?.value != 0 {}
-    Ok(())
-}
-
-#[tokio::test]
-async fn an_import_yields_a_result_even_with_the_same_revision() -> Result<()> {
-    let address = free_address().unwrap().to_string();
-    let cluster = start(1, crate::empty_app, &[&format!("--etcd-listen={address}")]).await;
-    let etcd = Client::connect(&address, None).await.unwrap();
-    let mut markers = cluster.store(0).live(async |tx| tx.get(MARKER).await).await?;
-    assert_eq!(next(&mut markers).await?.value, None);
-    for value in [10, 20] {
-        assert!(markers.next().now_or_never().is_none());
-        let put = KeyValue {
-            key: MARKER.to_string().into(),
-            value: value.to_string().into(),
-            create_revision: 2,
-            mod_revision: 2,
-            version: 1,
-            ..KeyValue::default()
-        };
-        let request = ImportRequest { revision_max: 1000, puts: vec![put], ..<_>::default() };
-        etcd.import(request).await.unwrap();
-        assert_eq!(next(&mut markers).await?.value, Some(value));
-    }
     Ok(())
 }
 

@@ -2,8 +2,6 @@
 
 mod access;
 mod contention;
-#[cfg(feature = "etcd")]
-mod import;
 mod inserts;
 mod isolation;
 mod limits;

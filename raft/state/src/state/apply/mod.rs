@@ -271,7 +271,7 @@ impl State {
                 current: self.revision,
             });
         }
-        // An import has compacted the revision already, see `Op::keep_watches`.
+        // A summary may follow an `Op::Import`, which has compacted the revision already.
         let adds_summary = revision == self.compacted_revision()
             && !deletions.is_empty()
             && self.feature_level() >= LEVEL_9;

@@ -178,7 +178,7 @@ impl State {
             return true;
         }
         if self.attached_key_count(session.id) == 0 {
-            // A migration opens sessions as the node, because etcd records no owner.
+            // etcd records no owner. Up to release 0.6.0, a migration opened its leases as the node.
             let is_unowned = [Some(""), Principal::Node.name()].contains(&Some(session.owner));
             return is_owner || is_unowned && policy.allowed(principal, action, None);
         }
