@@ -136,15 +136,6 @@ impl Process {
         sys::resident_peak_bytes(self.pid)
     }
 
-    /// Returns the resident memory that no file backs, in bytes. Unlike mapped files, the kernel
-    /// cannot reclaim it.
-    ///
-    /// # Errors
-    /// The process no longer exists.
-    pub fn anonymous_bytes(&self) -> Result<u64> {
-        sys::anonymous_bytes(self.pid)
-    }
-
     /// Returns the total user and system CPU time of the process.
     ///
     /// # Errors

@@ -56,11 +56,6 @@ pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     Ok(status.vmhwm.context("no VmHWM in the process status")? * 1024)
 }
 
-pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
-    let status = Process::new(pid.as_raw_pid())?.status()?;
-    Ok(status.rssanon.context("no RssAnon in the process status")? * 1024)
-}
-
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
 /// The process's CPU clock counts nanoseconds, whereas `/proc` counts ticks of 10 ms.
 #[allow(unsafe_code, reason = "rustix cannot read the CPU clock of another process")]

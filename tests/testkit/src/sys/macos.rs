@@ -54,11 +54,6 @@ pub(crate) fn resident_peak_bytes(pid: Pid) -> Result<u64> {
     Ok(resource_usage(pid)?.ri_lifetime_max_phys_footprint)
 }
 
-/// The physical footprint excludes clean file-backed pages.
-pub(crate) fn anonymous_bytes(pid: Pid) -> Result<u64> {
-    Ok(resource_usage(pid)?.ri_phys_footprint)
-}
-
 /// Returns the user and system CPU time of `process`, which is a process ID or `self`.
 pub fn cpu_time(process: &str) -> Result<Duration> {
     let pid = match process {

@@ -6,11 +6,9 @@
 //! ```
 
 mod failover;
-mod growth;
 mod output;
 mod requests;
 mod setup;
-mod storage;
 mod versus;
 
 use std::process::ExitCode;
@@ -32,9 +30,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     Versus(versus::Arguments),
-    Growth(growth::Arguments),
     Failover(failover::Arguments),
-    Storage(storage::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -51,8 +47,6 @@ fn main() -> ExitCode {
 async fn run(command: Command) -> Result<()> {
     match command {
         Command::Versus(arguments) => versus::run(arguments).await,
-        Command::Growth(arguments) => growth::run(arguments).await,
         Command::Failover(arguments) => failover::run(arguments).await,
-        Command::Storage(arguments) => storage::run(arguments).await,
     }
 }

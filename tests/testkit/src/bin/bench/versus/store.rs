@@ -160,7 +160,7 @@ impl Store {
         let past = self.history.map_or(0, |(_, revision)| revision);
         let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
         let (servers_before, client_before) = (self.cluster.cpu_time()?, sys::cpu_time("self")?);
-        let (disk_before, started) = (self.cluster.disk_counts(0..NODES), Instant::now());
+        let (disk_before, started) = (self.cluster.disk_counts(), Instant::now());
         let count = u32::try_from(clients.len())?;
         for (mut client, first) in clients.drain(..).zip(0..) {
             let recorder = Arc::clone(&recorder);
@@ -197,7 +197,7 @@ impl Store {
         let window = Window { elapsed: started.elapsed(), results };
         let servers = self.cluster.cpu_time()?.saturating_sub(servers_before);
         let client = sys::cpu_time("self")?.saturating_sub(client_before);
-        let disk = self.cluster.disk_counts(0..NODES);
+        let disk = self.cluster.disk_counts();
         let operations = (window.results.successes() * NODES as u64) as f64;
         let [_, writes, bytes, flushes] = from_fn(|i| (disk[i] - disk_before[i]) / operations);
         Ok([

@@ -2,13 +2,12 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::ops::Range;
 use std::path::Path;
-use std::process::{Command, ExitStatus};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use hearthdb_testkit::cluster::{READY_TIMEOUT, STOP_TIMEOUT};
+use hearthdb_testkit::cluster::READY_TIMEOUT;
 use hearthdb_testkit::etcd::EtcdCluster;
 use hearthdb_testkit::process::{Process, log_tail};
 use hearthdb_testkit::{Cluster, Options, wait};
@@ -90,10 +89,10 @@ impl TargetCluster {
         }
     }
 
-    /// Returns the reads, writes, written bytes and flushes of the volumes of `nodes` since they
+    /// Returns the reads, writes, written bytes and flushes of the volumes of all nodes since they
     /// started. Only `tests/testkit/limits` counts them; otherwise they are NaN.
-    pub fn disk_counts(&self, nodes: Range<usize>) -> [f64; 4] {
-        let files = Vec::from_iter(nodes.map(|i| match &self.backend {
+    pub fn disk_counts(&self) -> [f64; 4] {
+        let files = Vec::from_iter((0..NODES).map(|i| match &self.backend {
             Backend::Hearth(cluster) => cluster.node(i).data_dir.with_extension("counts"),
             Backend::Etcd(etcd) => etcd.members[i].log.with_extension("").join("data.counts"),
         }));
@@ -120,14 +119,6 @@ impl TargetCluster {
         .await
     }
 
-    /// Returns the cluster, unless the system is etcd.
-    pub fn hearth(&self) -> Option<&Cluster> {
-        match &self.backend {
-            Backend::Hearth(cluster) => Some(cluster),
-            Backend::Etcd(_) => None,
-        }
-    }
-
     /// Returns the client addresses of all nodes, starting with the leader's, so that all systems
     /// get the same distribution of connections.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>> {
@@ -142,48 +133,6 @@ impl TargetCluster {
             Backend::Hearth(cluster) => cluster.node(i).http,
             Backend::Etcd(etcd) => etcd.members[i].address,
         }
-    }
-
-    /// Returns the process of the running node `i`.
-    pub fn process(&self, i: usize) -> Result<&Process> {
-        match &self.backend {
-            Backend::Hearth(cluster) => cluster.node(i).process(),
-            Backend::Etcd(etcd) => etcd.members[i].process.as_ref().context("etcd is down"),
-        }
-    }
-
-    /// Kills node `i` with SIGKILL.
-    pub fn kill(&mut self, i: usize) -> Result<()> {
-        match &mut self.backend {
-            Backend::Hearth(cluster) => cluster.kill(i)?,
-            Backend::Etcd(etcd) => etcd.members[i].process = None,
-        }
-        Ok(())
-    }
-
-    /// Shuts node `i` down.
-    pub async fn terminate(&mut self, i: usize) -> Result<ExitStatus> {
-        match &mut self.backend {
-            Backend::Hearth(cluster) => cluster.terminate(i).await,
-            Backend::Etcd(etcd) => {
-                let mut process = etcd.members[i].process.take().context("etcd is down")?;
-                process.signal(rustix::process::Signal::TERM)?;
-                process.wait_exit(STOP_TIMEOUT).await
-            }
-        }
-    }
-
-    /// Starts the stopped node `i`, and returns the time until it serves linearizable reads.
-    pub async fn restart(&mut self, i: usize) -> Result<Duration> {
-        let started = Instant::now();
-        match &mut self.backend {
-            Backend::Hearth(cluster) => {
-                cluster.restart(i).await?;
-                cluster.node(i).client.get_key("any").await?;
-            }
-            Backend::Etcd(etcd) => etcd.restart_all().await?,
-        }
-        Ok(started.elapsed())
     }
 
     /// Returns the end of each server's log, for error messages.
