@@ -1,7 +1,6 @@
-"""Tests the files in cluster/proxies. Only their addresses and paths are replaced."""
+"""Tests cluster/nginx.conf. Only its addresses are replaced."""
 
 import argparse
-import itertools
 import json
 import signal
 import sys
@@ -14,8 +13,6 @@ from etcd_scenarios.sandbox import Sandbox, ensure, ensure_equal, wait_until
 from . import forwarding
 from .proxy import HOST_NAME, LossyRelay, Proxy
 
-PROXIES = ["nginx", "caddy", "traefik"]
-
 
 class ProxiedCluster(Cluster):
     def command(self, node):
@@ -23,8 +20,6 @@ class ProxiedCluster(Cluster):
             *super().command(node), "--http-hosts", HOST_NAME, "--http-proxies", "127.0.0.1",
             # The bundled program would wait 3 s for its lock file.
             "--compute-local-program-path", "/bin/true",
-            # After SIGTERM, a node is unready but keeps serving.
-            "--shutdown-delay", "5m",
             # Nodes end their streams after five election timeouts, which a stall must not reach.
             "--raft-election-timeout-min", "1s", "--raft-election-timeout-max", "2s",
         ]
@@ -78,88 +73,59 @@ def write_and_read(proxy, number):
     ensure_equal("value", value, proxy.expect(200, "GET", f"/v1/kv/{key}").body)
 
 
-def runs_program(proxy):
-    connection = proxy.open("GET", "/local_program")
-    connection.sock.settimeout(2)
-    return connection.getresponse().status == 200
-
-
-def failover(sandbox, cluster, proxies):
+def failover(sandbox, cluster, proxy):
     node = cluster.leader()
     cluster.kill(node)
-    for proxy in proxies:
-        # The proxy rejects this by itself. By then, it has seen its idle connections close.
-        proxy.send("GET", "/%")
-    # Health checks have not detected the failure yet. Six requests reach the dead node at least
-    # once with round-robin balancing, and usually with random balancing.
-    with ThreadPoolExecutor(6 * len(proxies)) as pool:
-        list(pool.map(write_and_read, proxies * 6, itertools.count()))
+    # The proxy rejects this by itself. By then, it has seen its idle connections close.
+    proxy.send("GET", "/%")
+    # Six requests reach the dead node at least once with round-robin balancing.
+    with ThreadPoolExecutor(6) as pool:
+        list(pool.map(write_and_read, [proxy] * 6, range(6)))
     sandbox.passed("no request fails after the leader is killed")
 
     cluster.start(node)
-    for proxy in proxies:
-        wait_until(f"{proxy.name} to use n{node} again",
-                   lambda: f"n{node}" in [proxy.serving_node() for _ in range(10)])
-    cluster.processes[node].terminate()
-    others = {f"n{other}" for other in NODES if other != node}
-    # nginx has no active health checks.
-    for proxy in (proxy for proxy in proxies if proxy.name != "nginx"):
-        wait_until(f"{proxy.name} to avoid n{node}",
-                   lambda: {proxy.serving_node() for _ in range(30)} == others)
-    sandbox.passed("a restarted node is used, and Caddy and Traefik avoid an unready node")
-
-    for other in set(NODES) - {node}:
-        cluster.processes[other].send_signal(signal.SIGSTOP)
-    for proxy in (proxy for proxy in proxies if proxy.name != "nginx"):
-        wait_until(f"{proxy.name} to avoid frozen nodes",
-                   lambda: all(runs_program(proxy) for _ in range(20)))
-    sandbox.passed("Caddy and Traefik avoid frozen nodes")
+    wait_until(f"nginx to use n{node} again",
+               lambda: f"n{node}" in [proxy.serving_node() for _ in range(10)])
+    sandbox.passed("a restarted node is used")
 
     for other in set(NODES) - {node}:
         cluster.kill(other)
-    for proxy in proxies:
-        # A node needs the body, but no leader, to reject this request.
-        wait_until(f"{proxy.name} to fall back to n{node}", lambda: b"invalid_age" in proxy.send(
-            "PUT", "/age", '{"name": "a", "age": 151}').body)
+    # A node needs the body, but no leader, to reject this request.
+    wait_until(f"nginx to fall back to n{node}", lambda: b"invalid_age" in proxy.send(
+        "PUT", "/age", '{"name": "a", "age": 151}').body)
     sandbox.passed("if no node is ready, a running node responds")
 
 
 def main():
     parser = argparse.ArgumentParser(prog=".ci/checks/proxies", description=__doc__)
-    parser.add_argument("--only", choices=PROXIES, help="test one proxy")
     parser.add_argument("--idle-seconds", type=int, default=0,
                         help="minimum time for which watches and lock waits stay open; use 100 to "
-                        "exceed the proxies' default timeouts")
+                        "exceed nginx's default timeouts")
     options = parser.parse_args()
-    names = [options.only] if options.only else PROXIES
     for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
 
     with Sandbox("proxies", options) as sandbox:
         cluster = ProxiedCluster(sandbox, "hearth")
         relays = [LossyRelay(sandbox, node).address for node in cluster.http]
-        proxies = [Proxy(sandbox, name, cluster.http) for name in names]
-        lossy_proxies = [Proxy(sandbox, name, relays) for name in names]
-        for proxy in proxies + lossy_proxies:
-            proxy.wait_until_serving()
+        proxy = Proxy(sandbox, "nginx", cluster.http)
+        lossy_proxy = Proxy(sandbox, "nginx", relays)
+        proxy.wait_until_serving()
+        lossy_proxy.wait_until_serving()
 
-        idle_requests = [IdleRequests(proxy) for proxy in proxies]
+        idle_requests = IdleRequests(proxy)
         idle_until = time.monotonic() + options.idle_seconds
-        for proxy in proxies:
-            for check in forwarding.CHECKS:
-                check(proxy, sandbox)
-            sandbox.passed(f"{proxy.name} preserves keys, values, ETags, Host, clients and backups")
-        for proxy in lossy_proxies:
-            forwarding.no_resend(proxy)
-            sandbox.passed(f"{proxy.name} does not resend a write whose response is lost")
-            if proxy.name == "nginx":
-                forwarding.failed_requests(proxy)
-                sandbox.passed("nginx serves after a request to each node has failed")
+        for check in forwarding.CHECKS:
+            check(proxy, sandbox)
+        sandbox.passed("nginx preserves keys, values, ETags, Host, clients and backups")
+        forwarding.no_resend(lossy_proxy)
+        sandbox.passed("nginx does not resend a write whose response is lost")
+        forwarding.failed_requests(lossy_proxy)
+        sandbox.passed("nginx serves after a request to each node has failed")
         time.sleep(max(0, idle_until - time.monotonic()))
-        for requests in idle_requests:
-            requests.finish()
+        idle_requests.finish()
         sandbox.passed("watches are unbuffered, and lock waits stay open until the client leaves")
-        failover(sandbox, cluster, proxies)
+        failover(sandbox, cluster, proxy)
 
 
 main()

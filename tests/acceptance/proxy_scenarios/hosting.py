@@ -23,7 +23,7 @@ from hearth_node import Node, initial_cluster
 from . import hosted_process
 from .proxy import CLIENT_IP, FILES, Endpoint, LossyRelay, Proxy, split
 
-PROXIES = ["haproxy", "nginx", "caddy", "traefik"]
+PROXIES = ["haproxy", "nginx"]
 # The address of a trusted proxy in front of the tested one.
 OUTER_PROXY_IP = "127.0.0.78"
 CHECK = "/grpc.health.v1.Health/Check"
@@ -86,9 +86,9 @@ class Application:
         if self.ca:
             changes |= {
                 "# TLS: ": "", "/etc/hearth/ca.crt": self.ca, "http://": "https://",
-                "grpc://": "grpcs://", "h2c://": "https://", "least_conn h2c": "least_conn 2",
+                "grpc://": "grpcs://",
             }
-        proxy = Proxy(sandbox, name, [], FILES.with_name("application"), changes, [
+        proxy = Proxy(sandbox, name, [], FILES / "application", changes, [
             f"HEARTH_NODES_APP=nodes.test:{port}", f"HEARTH_NODES_PROBE_PORT={self.probe_port}",
             f"HEARTH_NODES_CA={self.ca or ''}", f"HEARTH_EDGE_PROXIES=192.0.2.0/24 {OUTER_PROXY_IP}",
         ])
@@ -149,10 +149,8 @@ def uploads(application, endpoint):
         name = uuid.uuid4()
         with contextlib.closing(endpoint.open(method, f"/count/{name}/200/0", start, headers)):
             wait_until("the handler", lambda: application.get(f"/v1/kv/counts/{name}").ok)
-    # Over HTTP/1.1, Traefik 3.7 withholds the response while it waits for the request's body.
-    if endpoint.name != "traefik":
-        with contextlib.closing(endpoint.open("POST", "/echo", start, headers)) as connection:
-            ensure_equal("the echo", start[:100], connection.getresponse().read(100))
+    with contextlib.closing(endpoint.open("POST", "/echo", start, headers)) as connection:
+        ensure_equal("the echo", start[:100], connection.getresponse().read(100))
 
 
 def early_responses(endpoint):
@@ -218,10 +216,8 @@ def disconnect(proxy):
 
 def failover(sandbox, application, proxies):
     def post(proxy):
-        # Traefik cannot stream in both directions; see `uploads`.
-        body = b"" if proxy.name == "traefik" else b"body"
-        response = proxy.send("POST", "/echo", body)
-        ensure_equal(f"{proxy.name}: echo", (200, body), (response.status, response.body))
+        response = proxy.send("POST", "/echo", b"body")
+        ensure_equal(f"{proxy.name}: echo", (200, b"body"), (response.status, response.body))
         with grpc.insecure_channel(proxy.grpc_address) as channel:
             ensure_equal("Check", SERVING, channel.unary_unary(CHECK)(b"", TIMEOUT_SECONDS))
 
@@ -271,7 +267,7 @@ def check(sandbox, names, has_tls):
 def main():
     parser = argparse.ArgumentParser(prog=".ci/checks/hosting", description=__doc__)
     parser.add_argument("--all", action="store_true",
-                        help="test every proxy instead of only HAProxy, failover and TLS nodes")
+                        help="also test nginx, failover and TLS nodes")
     parser.add_argument("--only", choices=PROXIES, help="test one proxy")
     parser.add_argument("--idle-seconds", type=int, default=1,
                         help="time for which a stream and a tunnel are silent, at most 100")

@@ -13,7 +13,7 @@ import uuid
 
 from etcd_scenarios.sandbox import TIMEOUT_SECONDS, ensure, wait_until
 
-FILES = pathlib.Path(__file__).resolve().parents[3] / "cluster/proxies"
+FILES = pathlib.Path(__file__).resolve().parents[3] / "cluster"
 HOST_NAME = "hearth.example"
 # Differs from 127.0.0.1, which the proxies connect from.
 CLIENT_IP = "127.0.0.77"
@@ -63,34 +63,27 @@ class Endpoint:
 class Proxy(Endpoint):
     """`name` is the program, and `nodes` are the addresses that replace host1:8080 and so on.
 
-    `changes` are further replacements in `files`, and `variables` are HAProxy's environment.
+    `changes` are further replacements in its file in `files`, and `variables` are HAProxy's environment.
     """
 
     def __init__(self, sandbox, name, nodes, files=FILES, changes=None, variables=()):
         super().__init__(name, sandbox.address())
-        host, port = split(self.address)
-        directory = sandbox.directory / f"{name}-{port}"
+        directory = sandbox.directory / f"{name}-{split(self.address)[1]}"
         directory.mkdir()
         addresses = {f"host{i + 1}:8080": node for i, node in enumerate(nodes)} | {
             **(changes or {}),
             "bind :8000": f"bind {self.address}",
             "listen 8000": f"listen {self.address}",
-            ":8000 {": f":{port} {{\n\tbind {host}",
-            '":8000"': f'"{self.address}"',
-            "/etc/traefik": str(directory),
         }
-        for path in filter(pathlib.Path.is_file, files.rglob("*")):
-            text = path.read_text()
-            for old, new in addresses.items():
-                text = text.replace(old, new)
-            (directory / path.name).write_text(text)
+        file = {"haproxy": "haproxy.cfg", "nginx": "nginx.conf"}[name]
+        text = (files / file).read_text()
+        for old, new in addresses.items():
+            text = text.replace(old, new)
+        (directory / file).write_text(text)
         (directory / "main.conf").write_text(NGINX_MAIN)
         command = {
-            "haproxy": ["env", *variables, "haproxy", "-db", "-f", directory / "haproxy.cfg"],
+            "haproxy": ["env", *variables, "haproxy", "-db", "-f", directory / file],
             "nginx": ["nginx", "-e", "stderr", "-p", directory, "-c", "main.conf"],
-            "caddy": ["env", f"CADDY_ADMIN={sandbox.address()}", f"XDG_CONFIG_HOME={directory}",
-                      f"XDG_DATA_HOME={directory}", "caddy", "run", "-c", directory / "Caddyfile"],
-            "traefik": ["traefik", f"--configFile={directory}/traefik.yaml"],
         }[name]
         self.process = sandbox.start(directory.name, *command)
 

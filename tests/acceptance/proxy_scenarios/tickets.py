@@ -40,7 +40,7 @@ class Shop:
             for name, host in hosts.items()
         )
         start("tickets-previous", *self.nodes)
-        self.proxy = Proxy(sandbox, "haproxy", [], FILES.with_name("application"), {
+        self.proxy = Proxy(sandbox, "haproxy", [], FILES / "application", {
             "bind :8404": f"bind {sandbox.address()}",
             "parse-resolv-conf": f"nameserver check 127.0.0.1:{dns.port}",
         }, [f"HEARTH_NODES_APP=nodes.test:{port}", f"HEARTH_NODES_PROBE_PORT={probe_port}"])
