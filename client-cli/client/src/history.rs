@@ -68,8 +68,7 @@ impl Client {
         self.read(select_period("/v1/changes/summary", keys).finish()).await
     }
 
-    /// Suspends the compaction by age for `ttl`, or resumes it with `None`. Requires the admin role and
-    /// feature level 11.
+    /// Suspends the compaction by age for `ttl`, or resumes it with `None`. Requires the admin role.
     pub async fn hold_history(&self, ttl: Option<Duration>) -> Result<HistoryStatus, Error> {
         let method = if ttl.is_some() { Method::PUT } else { Method::DELETE };
         let path = Query::new("/v1/compact/hold").with_optional("ttl", ttl.map(format_ms));

@@ -18,7 +18,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::level::{LEVEL_10, LEVEL_11, LEVEL_LATEST};
+use crate::level::{LEVEL_11, LEVEL_LATEST};
 
 /// Prefix of the first line, which is followed by the format version.
 pub const MAGIC: &str = "hearth-backup ";
@@ -38,10 +38,8 @@ pub const CHECKSUM_LINE_BYTES: usize = CHECKSUM_PREFIX.len() + 32 + 1;
 /// cannot serve that level and do not check it refuse.
 pub const fn format_for_level(level: u16) -> u32 {
     match level {
-        // Release 0.4.0 reads formats up to 3.
-        ..=LEVEL_10 => 4,
         // Release 0.5.0 reads formats up to 4.
-        LEVEL_11 => 5,
+        ..=LEVEL_11 => 5,
         // Release 0.6.0 reads formats up to 5. Later releases check the level.
         _ => 6,
     }

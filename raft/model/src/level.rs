@@ -25,11 +25,16 @@ pub const LEVEL_11: u16 = 11;
 
 /// The oldest level at which this build serves, which is that of the previous release. A log may
 /// begin at a lower level, so the state machine still applies the entries of every level.
-pub const LEVEL_OLDEST: u16 = LEVEL_10;
+pub const LEVEL_OLDEST: u16 = LEVEL_11;
 
-/// The steps that raise a cluster to [`LEVEL_OLDEST`].
-pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.5.0, one release at a time, and \
-    run `hearth cluster upgrade --commit` with each release";
+/// The oldest level of a data directory that this build opens. The previous release also runs at
+/// this level, so a node that missed the commit of that release's upgrade still has it.
+pub const LEVEL_OLDEST_ON_DISK: u16 = LEVEL_10;
+
+/// The remedy for a cluster below [`LEVEL_OLDEST`].
+pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.6.0, one release at a time, and \
+    run `hearth cluster upgrade --commit` with each release. Or save a backup, and restore it with \
+    this version";
 
 /// The newest level that this build supports.
 pub const LEVEL_LATEST: u16 = LEVEL_11;

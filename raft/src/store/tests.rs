@@ -51,12 +51,13 @@ async fn upgrade_raises_feature_level_durably() {
             ..test_options("n1", dir.path())
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
-        store.linearizable_view().await.unwrap();
-        store
+        RaftStore::open(options, listener, &Registry::new()).await.unwrap()
     };
 
+    // While no level is newer than `LEVEL_OLDEST`, this store refuses reads, but it still leads.
     let store = open().await;
+    let wait = store.router.raft.wait(Some(TIMEOUT));
+    wait.applied_index_at_least(last_applied.map(|id| id.index + 1), "elected").await.unwrap();
     assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST - 1);
     let upgrade = ChangeRequest {
         change: MemberChange::Upgrade,
@@ -68,6 +69,7 @@ async fn upgrade_raises_feature_level_durably() {
     drop(store);
 
     let store = open().await;
+    store.linearizable_view().await.unwrap();
     assert_eq!(store.cluster_status().await.feature_level, LEVEL_LATEST);
     store.close(TIMEOUT).await.unwrap();
 }

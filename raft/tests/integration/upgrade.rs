@@ -6,12 +6,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use hearthdb_raft::{Identity, Member, Op, RaftStore, SurvivingNode, confirm_cluster, rejoin};
+use hearthdb_raft::{
+    Application, Identity, Member, Op, RaftStore, StoreOptions, SurvivingNode, confirm_cluster,
+    rejoin,
+};
 use hearthdb_state::codec;
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearthdb_state::snapshot::frames;
 use hearthdb_state::types::membership_codec::MemberV2;
-use hearthdb_state::types::raft::{Entry, LogId, Payload};
+use hearthdb_state::types::raft::{Entry, LogId, Membership, Payload};
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::verify::stored_membership;
 use hearthdb_storage::disk::data_dir::{DataDir, read_identity};
@@ -23,7 +26,7 @@ use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::directory::{checksums, open};
-use crate::setup::{TIMEOUT, close, single_node_options};
+use crate::setup::{TIMEOUT, close, listen, single_node_options};
 
 const ADVICE: &str = "hearth cluster upgrade --commit";
 
@@ -49,7 +52,11 @@ fn set_identity_level(dir: &Path, feature_level: u16) {
 async fn append_upgrade(dir: &Path, level: u16) {
     let stored = stored_membership(&dir.join("state")).unwrap();
     let raised = stored.nodes().map(|(id, it)| (*id, Member { level, ..it.clone() }));
-    let payload = Payload::Membership(BTreeMap::from_iter(raised).into());
+    append_membership(dir, BTreeMap::from_iter(raised).into()).await;
+}
+
+async fn append_membership(dir: &Path, membership: Membership) {
+    let payload = Payload::Membership(membership);
     let mut log = open_log(dir);
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let log_id = LogId { index: last.index + 1, ..last };
@@ -96,7 +103,7 @@ async fn uncommitted_upgrade_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn older_files_are_read_once_the_log_has_the_upgrade() {
-    for dir in ["0.2.0", "0.3.0", "0.4.0"].map(unpack) {
+    for dir in ["0.2.0", "0.3.0", "0.4.0", "0.5.0"].map(unpack) {
         append_upgrade(dir.path(), LEVEL_OLDEST).await;
         // The second start finds the level in the checkpoint.
         for _ in 0..2 {
@@ -138,13 +145,112 @@ fn joined_node_of_the_previous_release_is_accepted_even_if_damaged_or_empty() {
 /// A node that joined with this release opens its directory amid old entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_stops_without_serving_if_its_cluster_is_too_old() {
-    let dir = unpack("0.4.0");
+    let dir = unpack("0.5.0");
     set_identity_level(dir.path(), LEVEL_OLDEST);
     let store = open(dir.path()).await.unwrap();
     let reason = timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
-    assert!(reason.contains("feature level 9") && reason.contains(ADVICE), "{reason}");
+    assert!(reason.contains("feature level 10") && reason.contains(ADVICE), "{reason}");
     assert!(!store.is_policy_known());
     close(store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_member_at_level_10_is_refused_but_can_be_recovered() {
+    let temp = unpack("0.5.0");
+    let dir = temp.path();
+    let before = checksums(dir);
+    let options = single_node_options(dir, "h:1".into());
+    for error in [
+        open(dir).await.err().unwrap().to_string(),
+        RaftStore::validate_options(&options).unwrap_err().to_string(),
+        confirm_cluster(dir).unwrap_err().to_string(),
+    ] {
+        assert!(error.contains("feature level 10") && error.contains(ADVICE), "{error}");
+    }
+    assert_eq!(checksums(dir), before);
+    SurvivingNode::inspect(dir).await.unwrap();
+}
+
+fn application() -> Option<Application> {
+    Some(Application { name: "hearthd".into(), version: "0".into(), accepted: None })
+}
+
+/// Starts a leader at `level` on the data of 0.5.0, and returns its address. At level 10 it stands in
+/// for release 0.6.0: it reports a failure, but leads until it is closed.
+async fn start_leader(level: u16) -> (TempDir, RaftStore, String) {
+    let dir = unpack("0.5.0");
+    set_identity_level(dir.path(), LEVEL_OLDEST);
+    append_upgrade(dir.path(), level).await;
+    let (listener, address) = listen().await;
+    let options = single_node_options(dir.path(), address.clone());
+    let options =
+        StoreOptions { application: application(), peer_advertise: address.clone(), ..options };
+    let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
+    if level < LEVEL_OLDEST {
+        timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
+    } else {
+        store.linearizable_view().await.unwrap();
+    }
+    (dir, store, address)
+}
+
+/// Returns a directory at level 10 whose cluster has a second voter at `address`.
+async fn member_at_level_10(address: &str) -> TempDir {
+    let dir = unpack("0.5.0");
+    let stored = stored_membership(&dir.path().join("state")).unwrap();
+    let mut members = BTreeMap::from_iter(stored.nodes().map(|(id, member)| (*id, member.clone())));
+    members.insert(2, Member { level: 10, ..Member::new("n2", address) });
+    append_membership(dir.path(), members.into()).await;
+    dir
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_of_a_cluster_at_level_10_is_refused() {
+    let (_leader_dir, leader, address) = start_leader(10).await;
+    let dir = member_at_level_10(&address).await;
+    let before = checksums(dir.path());
+    let error = open(dir.path()).await.err().unwrap().to_string();
+    assert!(error.contains("left untouched") && error.contains(ADVICE), "{error}");
+    assert_eq!(checksums(dir.path()), before);
+    close(leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_missed_the_commit_starts_with_or_without_a_leader() {
+    let (_leader_dir, leader, address) = start_leader(LEVEL_OLDEST).await;
+    let dir = member_at_level_10(&address).await;
+    RaftStore::validate_options(&single_node_options(dir.path(), "h:1".into())).unwrap();
+    close(open(dir.path()).await.unwrap()).await;
+    close(leader).await;
+    close(open(dir.path()).await.unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_node_joins_only_from_level_11() {
+    for level in [10, LEVEL_OLDEST] {
+        let (_leader_dir, leader, leader_address) = start_leader(level).await;
+        let dir = TempDir::new().unwrap();
+        let (listener, address) = listen().await;
+        let options = StoreOptions {
+            application: application(),
+            name: "n2".into(),
+            initial_cluster: Vec::new(),
+            join: vec![leader_address],
+            peer_advertise: address.clone(),
+            ..single_node_options(dir.path(), address)
+        };
+        let opened = timeout(TIMEOUT, RaftStore::open(options, listener, &Registry::new())).await;
+        if level < LEVEL_OLDEST {
+            let error = opened.unwrap().err().unwrap().to_string();
+            assert!(error.contains(ADVICE), "{error}");
+            assert_eq!(leader.members().await.len(), 1);
+        } else {
+            let store = opened.unwrap().unwrap();
+            store.linearizable_view().await.unwrap();
+            close(store).await;
+        }
+        close(leader).await;
+    }
 }
 
 /// Returns the directory of a node that this build has started and stopped.

@@ -363,10 +363,10 @@ def compare_with_etcd(survey):
 
 
 def upgrade(survey):
-    """The voter has the data of 0.5.0. With BASELINE_HEARTHD, it also runs that release."""
+    """The voter has the data of 0.6.0. With BASELINE_HEARTHD, it also runs that release."""
     voter = survey.voter
     voter.data_dir.mkdir()
-    run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.5.0/data.tar.gz", cwd=voter.data_dir)
+    run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.6.0/data.tar.gz", cwd=voter.data_dir)
     voter.restart(PATIENT, hearthd=os.environ.get("BASELINE_HEARTHD"))
     # That data has a root user of its own.
     token = call(voter.anonymous, "/v3/auth/authenticate", name="root", password="root")["token"]

@@ -117,10 +117,8 @@ fn role_and_upgrade_cases() -> Cases {
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
     let latest =
         rejection("pointless_change", "the cluster is already at the latest feature level, 11");
-    let old_leader =
-        rejection("pointless_change", "the cluster is already at the latest feature level, 10");
-    let with_old_leader =
-        |levels: [Option<u16>; 3]| vec![status_reply(10, &levels, "host"), old_leader.clone()];
+    let with_next_level = |levels: [Option<u16>; 3]| status_reply(11, &levels, "host");
+    let with_old_leader = || vec![with_next_level([Some(11), Some(12), Some(12)]), latest.clone()];
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -140,15 +138,14 @@ fn role_and_upgrade_cases() -> Cases {
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
-        ("upgrade", vec![status_reply(10, &LEVELS, "host"), upgraded.clone()]),
-        ("upgrade", vec![status_reply(10, &[Some(11), Some(10), None], "host"), outdated]),
+        ("upgrade", vec![with_next_level([Some(12); 3]), upgraded.clone()]),
+        ("upgrade", vec![with_next_level([Some(12), Some(11), None]), outdated]),
         ("upgrade -o json", vec![status_reply(11, &[Some(11)], "host"), latest.clone()]),
-        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host"), upgraded]),
-        ("upgrade --commit --yes", vec![status_reply(11, &LEVELS, "host"), latest]),
-        ("upgrade", with_old_leader([Some(10), Some(11), Some(11)])),
-        ("upgrade --commit --yes", with_old_leader([Some(10), Some(11), Some(11)])),
-        ("upgrade --commit --yes", with_old_leader([Some(10); 3])),
-        ("upgrade --commit --yes", vec![status_reply(9, &[Some(10)], "host")]),
+        ("upgrade --commit --yes", vec![with_next_level([Some(12); 3]), upgraded]),
+        ("upgrade --commit --yes", vec![status_reply(11, &LEVELS, "host"), latest.clone()]),
+        ("upgrade", with_old_leader()),
+        ("upgrade --commit --yes", with_old_leader()),
+        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host")]),
     ]
 }
 

@@ -4,6 +4,7 @@ use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::error::{Code, Error, Outcome};
 use hearth_client::membership::{ChangeMode, MembershipChange};
+use hearthdb_model::level::{LEVEL_LATEST, LEVEL_OLDEST, UPGRADE_ADVICE};
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
@@ -12,9 +13,6 @@ use crate::support::output::{Format, Output};
 
 /// The risk that `--commit` accepts implicitly.
 const NO_DOWNGRADE_RISK: &str = "no-downgrade";
-/// The feature level of the previous release, and its version.
-const LEVEL_OLDEST: u16 = 10;
-const PREVIOUS_RELEASE: &str = "0.5.0";
 
 /// Shows whether the cluster's feature level can be raised, and raises it with --commit.
 #[derive(Debug, clap::Args)]
@@ -60,7 +58,7 @@ impl Upgrade {
         if cluster.level < LEVEL_OLDEST {
             return Err(Failure::Failed(format!(
                 "the cluster is at feature level {}, and this version upgrades only from level \
-                 {LEVEL_OLDEST}. Run this command with the hearth of {PREVIOUS_RELEASE}",
+                 {LEVEL_OLDEST}. {UPGRADE_ADVICE}",
                 cluster.level
             )));
         }
@@ -135,12 +133,15 @@ async fn refusal_reason(
 /// Names the members that run the previous release. If the leader is one of them, it knows no higher
 /// level, and responds as if the upgrade had been committed.
 fn describe_outdated_members(cluster: &ClusterStatus) -> Option<String> {
-    let is_outdated = |member: &&Member| member.level_max == Some(LEVEL_OLDEST);
+    let levels = cluster.members.iter().filter_map(|member| member.level_max);
+    let highest_level = levels.fold(LEVEL_LATEST, u16::max);
+    let is_outdated =
+        |member: &&Member| member.level_max.is_some_and(|level| level < highest_level);
     let outdated = cluster.members.iter().filter(is_outdated);
     let names: Vec<_> = outdated.map(|member| member.name.as_str()).collect();
-    (cluster.level == LEVEL_OLDEST && !names.is_empty()).then(|| {
+    (!names.is_empty()).then(|| {
         format!(
-            "some members still run {PREVIOUS_RELEASE}: {}. Upgrade and restart every member first",
+            "some members still run the previous release: {}. Upgrade and restart every member first",
             names.join(", ")
         )
     })

@@ -200,8 +200,6 @@ impl JoinClient {
             Ok((ResponseV1::Application(other), _)) => match own.check(Some(other.required_name()))
             {
                 Err(reason) => Ok(Some(JoinResponse::Rejected(ChangeError::Impossible(reason)))),
-                // Only a cluster at a supported level records the name.
-                Ok(()) if other.recorded.is_some() => Ok(None),
                 Ok(()) => self.check_level(address, cluster_id).await,
             },
             Ok(_) => Ok(None),
@@ -230,6 +228,29 @@ impl JoinClient {
             }
             undecided => Some(undecided),
         })
+    }
+
+    /// Returns whether the leader of `cluster_id` confirms within `timeout` that the cluster is below
+    /// [`LEVEL_OLDEST`].
+    pub(crate) async fn is_cluster_outdated(&self, cluster_id: u128, timeout: Duration) -> bool {
+        let mut queries: FuturesUnordered<_> =
+            self.seeds.iter().map(|seed| self.query_outdated(&seed.peer, cluster_id)).collect();
+        tokio::time::timeout(timeout, queries.next()).await == Ok(Some(true))
+    }
+
+    /// Repeats [`JoinClient::check_level`] through the node at `address` until a leader decides.
+    async fn query_outdated(&self, address: &str, cluster_id: u128) -> bool {
+        let mut leader = None;
+        loop {
+            let redirect = leader.take();
+            match self.check_level(redirect.as_deref().unwrap_or(address), cluster_id).await {
+                Ok(None) => return false,
+                Ok(Some(JoinResponse::Rejected(ChangeError::LevelTooLow(_)))) => return true,
+                Ok(Some(JoinResponse::Redirect(address))) => leader = Some(address),
+                Ok(Some(_)) | Err(_) => {}
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
     }
 
     /// Returns whether the leader confirms within `timeout` that the member `identity` has been

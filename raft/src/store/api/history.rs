@@ -6,7 +6,6 @@ use std::io;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hearthdb_state::command::key::{Key, KeyRange};
-use hearthdb_state::command::level::LEVEL_11;
 use hearthdb_state::mvcc::key_history::{KeyChange, key_history};
 use hearthdb_state::mvcc::transactions::ChangeScan;
 use hearthdb_state::state::contents::{State, View};
@@ -69,7 +68,7 @@ impl RaftStore {
         let offset_ms = self.clock.wall_offset_ms()?;
         let mut wall_clock = state.wall_clock();
         // This node's clock is more precise than the record, unless it is wrong.
-        if wall_clock.agrees_with(offset_ms) || state.feature_level() < LEVEL_11 {
+        if wall_clock.agrees_with(offset_ms) {
             wall_clock.set(offset_ms, None);
         }
         Some(HistoryClock { clock_ms: self.clock.now_ms()?, wall_clock })

@@ -9,7 +9,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hearthdb_state::command::Command;
-use hearthdb_state::command::level::LEVEL_11;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::wall_clock::{TOLERANCE_MS, WallClock};
 use hearthdb_state::types::member::Member;
@@ -57,10 +56,9 @@ pub(super) async fn record(router: &LeaderRouter, state: &StateHandle, clock: &C
             jumped_after_ms = checked_at_ms;
         }
         checked_at_ms = now_ms;
-        let (recorded, level) = state.with_state(|it| (it.wall_clock(), it.feature_level()));
+        let recorded = state.with_state(|state| state.wall_clock());
         let is_leader = router.leadership.borrow().is_leader;
         if is_leader
-            && level >= LEVEL_11
             && !recorded.agrees_with(offset_ms)
             && let Some(offset_ms) = median_of_voters(router, offset_ms, &recorded).await
             && !recorded.agrees_with(offset_ms)

@@ -158,14 +158,11 @@ impl ClusterPrecedence {
         name: &str,
         timeout: Duration,
     ) -> Result<PrecedenceV1, CallError> {
-        if let Some(Application { name: application, .. }) = &self.application {
-            let claim = RequestV1::ClaimApplicationMember { name, application };
-            match self.call(address, &claim, timeout).await {
-                Err(CallError::UnsupportedByPeer(_)) => {}
-                response => return response,
-            }
-        }
-        self.call(address, &RequestV1::ClaimMember { name }, timeout).await
+        let claim = match &self.application {
+            Some(own) => RequestV1::ClaimApplicationMember { name, application: &own.name },
+            None => RequestV1::ClaimMember { name },
+        };
+        self.call(address, &claim, timeout).await
     }
 
     /// Returns whether this node could be a member of a cluster of `application`.

@@ -24,7 +24,7 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// The protocol version of release 0.2.0. Lower ones belonged to unreleased builds.
 const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
-pub(crate) const PROTOCOL_VERSION_MIN: u16 = 13;
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 14;
 /// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=15;
 
@@ -344,14 +344,14 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 13, supported_max: 15 });
+        let unsupported = Rejected(Version { supported_min: 14, supported_max: 15 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
             (append(7, "n1", 2), Accepted { version: 15 }),
-            (versions(10, 13), Accepted { version: 13 }),
+            (versions(13, 14), Accepted { version: 14 }),
             (versions(10, 16), Accepted { version: 15 }),
-            (versions(10, 12), unsupported.clone()),
+            (versions(12, 13), unsupported.clone()),
             (versions(16, 16), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
@@ -380,6 +380,12 @@ mod tests {
             message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
             "{message}"
         );
+    }
+
+    #[test]
+    fn mismatch_with_an_earlier_release_names_the_remedy() {
+        // The versions of release 0.5.0.
+        assert!(version_mismatch(12, 13).ends_with(UPGRADE_ADVICE));
     }
 
     /// Every future version must be able to decode these bytes.

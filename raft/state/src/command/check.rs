@@ -18,7 +18,7 @@ use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_10, LEVEL_11, LEVEL_OLDEST, index_level};
+use crate::command::level::LEVEL_OLDEST;
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, Condition, EXPIRE_KEYS_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX,
     Idempotency, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
@@ -151,13 +151,14 @@ impl OpV1<'_> {
             | Self::Compact { .. }
             | Self::CompactWithDeletions { .. }
             | Self::SetAccounts(_)
-            | Self::CreateLogin { .. } => LEVEL_OLDEST,
+            | Self::CreateLogin { .. }
+            | Self::SetApplication { .. }
+            | Self::HoldHistory { .. }
+            | Self::SetWallClock { .. }
+            | Self::CreateIndex { .. }
+            | Self::DropIndex { .. }
+            | Self::AdvanceIndex { .. } => LEVEL_OLDEST,
             Self::Txn(txn) => txn.required_level(),
-            Self::SetApplication { .. } => LEVEL_10,
-            Self::HoldHistory { .. } | Self::SetWallClock { .. } => LEVEL_11,
-            Self::CreateIndex { name }
-            | Self::DropIndex { name }
-            | Self::AdvanceIndex { name, .. } => index_level(name),
         }
     }
 }
@@ -475,29 +476,29 @@ mod tests {
         let held =
             |lock: &str| only_if(vec![Precondition::LockHeld { lock: lock.into(), token: 1 }]);
         assert_results([
-            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 10"),
+            (put(1024, VALUE_BYTES_MAX, &"t".repeat(256)), "level 11"),
             (put(0, 0, ""), "key: must not be empty"),
-            (put(16384, 0, ""), "level 10"),
+            (put(16384, 0, ""), "level 11"),
             (put(16385, 0, ""), "key: 16385 exceeds the limit of 16384"),
-            (put(1, 10 << 20, ""), "level 10"),
+            (put(1, 10 << 20, ""), "level 11"),
             (put(1, (10 << 20) + 1, ""), "value: 10485761 exceeds the limit of 10485760"),
             (put(1, 1, &"t".repeat(257)), "content_type: 257 exceeds the limit of 256"),
             (put(1, 1, "a\nb"), "content_type: must be visible ASCII"),
-            (age(&"n".repeat(256), 150), "level 10"),
-            (Op::age_delete("n"), "level 10"),
+            (age(&"n".repeat(256), 150), "level 11"),
+            (Op::age_delete("n"), "level 11"),
             (Op::age_delete(""), "name: must not be empty"),
             (age(&"n".repeat(257), 150), "name: 257 exceeds the limit of 256"),
             (age("n", 151), "age: 151 exceeds the limit of 150"),
             (Op::DeletePrefix { prefix: "".into() }, "prefix: must not be empty"),
             (Op::Expire { keys_max: u32::MAX }, "keys_max: 4294967295 exceeds the limit of 1000"),
-            (held("l"), "level 10"),
+            (held("l"), "level 11"),
             (held(""), "lock: must not be empty"),
             (only_if(vec![Precondition::Exists; 17]), "only_if: 17 exceeds the limit of 16"),
             (
                 only_if(vec![Precondition::Revisions(vec![1; 1025])]),
                 "revisions: 1025 exceeds the limit of 1024",
             ),
-            (Op::compact(u64::MAX), "level 10"),
+            (Op::compact(u64::MAX), "level 11"),
         ]);
     }
 
@@ -522,13 +523,13 @@ mod tests {
                 session(SESSION_TTL_MS_MAX + 1, 0),
                 "ttl: 9000000000001 ms; must be 1000 to 9000000000000",
             ),
-            (session(SESSION_TTL_MS_MAX, 1024), "level 10"),
-            (with_id(u64::MAX, 1000), "level 10"),
+            (session(SESSION_TTL_MS_MAX, 1024), "level 11"),
+            (with_id(u64::MAX, 1000), "level 11"),
             (with_id(0, 1000), "id: 0 is reserved; choose another ID"),
             (with_id(1, 0), "ttl: 0 ms; must be 1000 to 9000000000000"),
             (session(1000, 1025), "metadata: 1025 exceeds the limit of 1024"),
-            (Op::end_session(1), "level 10"),
-            (acquire("l", 1000, 4096), "level 10"),
+            (Op::end_session(1), "level 11"),
+            (acquire("l", 1000, 4096), "level 11"),
             (acquire("", 1, 0), "lock: must not be empty"),
             (acquire("a\0b", 1, 0), "lock: must not contain a NUL byte"),
             (acquire("l", 0, 0), "permits: must be at least 1"),
@@ -554,17 +555,17 @@ mod tests {
             |range| Txn { conditions: vec![unchanged(range, 1, 0)], ..Txn::default() };
         let too_long = KeyRange::all().before([1; 16386]);
         assert_results([
-            (Op::Txn(is_unchanged(KeyRange::all())), "level 10"),
-            (txn(vec![], vec![], vec![TxnOp::Txn(is_unchanged(KeyRange::all()))]), "level 10"),
+            (Op::Txn(is_unchanged(KeyRange::all())), "level 11"),
+            (txn(vec![], vec![], vec![TxnOp::Txn(is_unchanged(KeyRange::all()))]), "level 11"),
             (Op::Txn(is_unchanged(too_long)), "if[0].end: 16386 exceeds the limit of 16385"),
-            (txn_of([txn_put_keeping_expiry("k", "")]), "level 10"),
+            (txn_of([txn_put_keeping_expiry("k", "")]), "level 11"),
             (txn_of([txn_put_keeping_expiry("", "")]), "then[0].key: must not be empty"),
-            (sized(128, 127, "a"), "level 10"),
-            (sized(129, 0, "a"), "level 10"),
-            (sized(0, 128, "a"), "level 10"),
+            (sized(128, 127, "a"), "level 11"),
+            (sized(129, 0, "a"), "level 11"),
+            (sized(0, 128, "a"), "level 11"),
             (sized(0, 4096, "a"), "operations and conditions: 4097 exceeds the limit of 4096"),
             (sized(0, 2, ""), "then[2].key: must not be empty"),
-            (has_version("k"), "level 10"),
+            (has_version("k"), "level 11"),
             (has_version(""), "if[0].key: must not be empty"),
         ]);
     }

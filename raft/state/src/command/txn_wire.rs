@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::level::{LEVEL_10, LEVEL_OLDEST, index_level};
+use crate::command::level::LEVEL_OLDEST;
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, RangeQuery};
@@ -144,9 +144,9 @@ impl TxnV1<'_> {
             ConditionV1::Expect { .. }
             | ConditionV1::Value { .. }
             | ConditionV1::Version { .. }
-            | ConditionV1::Compare { .. } => LEVEL_OLDEST,
-            ConditionV1::Unchanged { .. } => LEVEL_10,
-            ConditionV1::IndexUnchanged { index, .. } => index_level(index),
+            | ConditionV1::Compare { .. }
+            | ConditionV1::Unchanged { .. }
+            | ConditionV1::IndexUnchanged { .. } => LEVEL_OLDEST,
         });
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
             TxnOpV1::Put { .. }
@@ -156,8 +156,8 @@ impl TxnV1<'_> {
             | TxnOpV1::AddWith { .. }
             | TxnOpV1::Set { .. }
             | TxnOpV1::DeleteRange { .. }
-            | TxnOpV1::Range(_) => LEVEL_OLDEST,
-            TxnOpV1::PutKeepingExpiry { .. } => LEVEL_10,
+            | TxnOpV1::Range(_)
+            | TxnOpV1::PutKeepingExpiry { .. } => LEVEL_OLDEST,
             TxnOpV1::Txn(nested) => nested.required_level(),
         });
         conditions.chain(ops).fold(LEVEL_OLDEST, u16::max)

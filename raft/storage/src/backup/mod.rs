@@ -545,7 +545,7 @@ mod tests {
     fn releases_without_a_level_check_read_exactly_the_levels_that_they_serve() {
         // The newest level and format of 0.4.0, 0.5.0 and 0.6.0.
         for (level_max, format_max) in [(9, b'3'), (10, b'4'), (11, b'5')] {
-            for level in 10..=LEVEL_LATEST + 2 {
+            for level in 11..=LEVEL_LATEST + 2 {
                 let format = backup_at_level(level)[MAGIC.len()];
                 assert_eq!(format <= format_max, level <= level_max, "{level} on {level_max}");
             }

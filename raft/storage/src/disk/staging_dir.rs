@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::command::level::LEVEL_OLDEST_ON_DISK;
 use hearthdb_state::fs::{self, remove_if_exists};
 use hearthdb_state::threads::blocking::blocking;
 
@@ -145,7 +145,7 @@ pub fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
     // A replacement that this build committed may have moved the log that had the level.
     let staged = pending.as_deref().map(read_identity);
-    if !matches!(staged, Some(Ok(Some(it))) if it.feature_level >= LEVEL_OLDEST) {
+    if !matches!(staged, Some(Ok(Some(it))) if it.feature_level >= LEVEL_OLDEST_ON_DISK) {
         std::iter::once(dir).chain(pending.as_deref()).try_for_each(check_level)?;
     }
     if pending.is_none() && !staging_path.try_exists().map_err(io_error)? {

@@ -18,6 +18,7 @@ use hearthdb_state::fs;
 use hearthdb_state::storage_error::{corruption, is_corruption};
 use hearthdb_state::sys::is_disk_full_error;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
+use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::{Entry, Payload};
 
 use crate::disk::files::{RemoveOnDrop, sync_directory};
@@ -133,8 +134,8 @@ pub(super) fn for_each_entry_before(
     Ok(())
 }
 
-/// Returns the feature level of the last intact membership entry in `dir`. Modifies nothing.
-pub(crate) fn last_level(dir: &Path) -> io::Result<Option<u16>> {
+/// Returns the members in the last intact membership entry in `dir`, if any. Modifies nothing.
+pub(crate) fn last_members(dir: &Path) -> io::Result<Vec<(u64, Member)>> {
     let metadata = LogMetadataV1::read(dir)?.unwrap_or_default();
     let scan = Scan::read(dir, &metadata, metadata.end)?;
     // A snapshot with a later membership may have replaced the purged entries.
@@ -143,10 +144,10 @@ pub(crate) fn last_level(dir: &Path) -> io::Result<Option<u16>> {
         if let (Record::Entry(entry), _) = records::read(&record)?
             && let Payload::Membership(membership) = entry.payload
         {
-            return Ok(membership.nodes().map(|(_, member)| member.level).min());
+            return Ok(membership.nodes().map(|(id, member)| (*id, member.clone())).collect());
         }
     }
-    Ok(None)
+    Ok(Vec::new())
 }
 
 /// Returns whether `dir` has a log without the metadata files, which release 0.4.0 introduced.

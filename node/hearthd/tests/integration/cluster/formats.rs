@@ -14,7 +14,7 @@ use crate::fixture::next_event;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
 /// Releases whose data directories are refused; see `raft/tests/integration/upgrade.rs`.
-const BACKUP_ONLY: [&str; 3] = ["0.2.0", "0.3.0", "0.4.0"];
+const BACKUP_ONLY: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
@@ -129,6 +129,8 @@ async fn restores_the_backup_of_every_release() {
             .args([&cluster.node(0).data_dir, &release.join("backup")]));
         cluster.restart(0).await.unwrap();
         assert_recorded_responses(cluster.node(0), &release.join("backup.jsonl")).await;
+        let status = cluster.node(0).client.get("v1/cluster").await.unwrap().json().unwrap();
+        assert_eq!(status["level"], status["members"][0]["level_max"], "{release:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::ops::{Bound, RangeBounds};
 
 use chrono::{DateTime, FixedOffset, Utc};
 use hearth::testing::Cluster;
-use hearth::{App, Code, Index, NodeErrorKind, Result, Store, Table};
+use hearth::{App, Index, NodeErrorKind, Result, Store, Table};
 use hearthdb_testkit::http::encode;
 use hearthdb_testkit::seed;
 use rand::RngExt;
@@ -13,12 +13,10 @@ use rand::seq::IndexedRandom;
 use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::sync::oneshot;
 
-use super::deployment::{commit_upgrade, start_after, two_versions};
-use super::{BY_CODE, fill};
-use crate::backends::{assert_fails, remote, write};
-use crate::{api, empty_app, logs, start, wait_until};
+use super::deployment::two_versions;
+use crate::backends::remote;
+use crate::{api, empty_app, logs, start};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -176,48 +174,4 @@ async fn only_a_new_index_must_have_its_cast() {
     assert_eq!(cluster.store(0).list(AS_TEXT).count().await.unwrap(), 0);
     let lines = logs::lines_with("as-text/:by:paidAt");
     assert!(lines.iter().any(|line| line.contains("can return the wrong rows")), "{lines:?}");
-}
-
-#[tokio::test]
-async fn a_cast_waits_for_the_upgrade_but_the_node_does_not() -> Result<()> {
-    let app = App::new("hearthd", "0").index(BY_TIME).index(BY_EMAIL).index(BY_CODE);
-    let (_directory, node) = start_after("0.5.0", app).await;
-    node.ready().await.unwrap();
-    let store = node.store();
-    fill(&store, 3).await?;
-    assert_eq!(store.list(BY_CODE).count().await?, 3);
-    assert_fails(store.list(BY_TIME).await, Code::IndexUnavailable, "requires feature level 11");
-
-    commit_upgrade(&node).await;
-    wait_until("the index is built", async || store.list(BY_EMAIL).await.is_ok()).await;
-    node.shutdown().await.unwrap();
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_setup_that_needs_a_cast_waits_for_the_upgrade() -> Result<()> {
-    let (started, has_started) = oneshot::channel();
-    let app = App::new("hearthd", "0").index(BY_TIME).index(BY_EMAIL);
-    let app = app.setup(async |app, (), node| {
-        let store = node.store();
-        let row = |email| {
-            json!({"paidAt": "2027-01-01T00:00:00Z", "amount": "1", "payer": {"email": email}})
-        };
-        started.send(()).unwrap();
-        tokio::try_join!(
-            async { store.list(BY_TIME).count().await },
-            async { store.put(JSON.key(1), &row("a")).await },
-            write(&store, |tx| _ = tx.put(JSON.key(2), &row("b"))),
-        )?;
-        let undeclared = store.list(BY_RISK).count().await;
-        assert_fails(undeclared.map(drop), Code::IndexUnavailable, "does not exist");
-        Ok(app)
-    });
-    let (_directory, node) = start_after("0.5.0", app).await;
-    has_started.await.unwrap();
-    commit_upgrade(&node).await;
-    node.ready().await.unwrap();
-    assert_eq!(node.store().list(BY_EMAIL).count().await?, 2);
-    node.shutdown().await.unwrap();
-    Ok(())
 }

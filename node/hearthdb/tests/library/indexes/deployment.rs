@@ -1,23 +1,19 @@
 //! `App::index` in the life cycle of a node.
 
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
 use axum::routing::get;
 use hearth::testing::Cluster;
-use hearth::{App, Code, Node, NodeErrorKind, Result, Store};
-use hearthdb_testkit::http::{Client, encode};
-use tempfile::TempDir;
+use hearth::{App, Code, NodeErrorKind, Result, Store};
+use hearthdb_testkit::http::encode;
 use tokio::net::TcpStream;
 
 use super::{BY_BUYER, BY_CODE, TICKETS, app, coded, fill};
 use crate::backends::{assert_fails, remote, write};
-use crate::roles::{TOKENS, token};
-use crate::{PATIENT, address, api, config, empty_app, start, wait_until};
+use crate::{address, api, config, empty_app, start, wait_until};
 
-const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
 const ANY_PORTS: [&str; 2] = ["--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
 
 /// Returns an application without indexes, and a function that makes later starts run `new`.
@@ -140,22 +136,4 @@ async fn a_compute_only_node_does_not_wait() {
     let node = app().start(config(["--compute-only", "--no-auth", ANY_PORTS[0]])).await.unwrap();
     node.ready().await.unwrap();
     node.shutdown().await.unwrap();
-}
-
-/// Starts a node on a data directory that `release` has written.
-pub(crate) async fn start_after(release: &str, app: App) -> (TempDir, Node) {
-    let directory = tempfile::tempdir().unwrap();
-    let data = format!("{FIXTURES}/{release}/data.tar.gz");
-    let unpacked = Command::new("tar").args(["-xzof", &data]).current_dir(&directory).status();
-    assert!(unpacked.unwrap().success());
-    let config = config([&PATIENT[..], &ANY_PORTS, &[TOKENS]].concat());
-    let node = app.start(config.name("n1").data_dir(&directory)).await.unwrap();
-    (directory, node)
-}
-
-pub(crate) async fn commit_upgrade(node: &Node) {
-    let admin = Client::new(node.http_address()).patient().with_token(Some(&token("3")));
-    let upgrade =
-        async || admin.status("POST /v1/cluster/upgrade?accept=no-downgrade").await == 200;
-    wait_until("the level is raised", upgrade).await;
 }

@@ -17,7 +17,6 @@ use hearthdb_store::queue::layout::{JobLocation, JobState};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::backends::{assert_fails, remote, write};
-use crate::indexes::deployment::{commit_upgrade, start_after};
 use crate::{api, config, empty_app, start, wait_until, within_timeout};
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -362,22 +361,4 @@ async fn an_operator_can_retry_and_delete_jobs_in_any_state() {
     write(&store, |tx| tx.enqueue(JOBS, &1).key("k").delay(HOUR)).await.unwrap();
     assert!(store.delete_job("q", first(JobState::Waiting).await).await.unwrap());
     wait_for_rows(&store, "", 0).await;
-}
-
-#[tokio::test]
-async fn until_an_upgrade_is_committed_jobs_stay_where_the_previous_release_finds_them() {
-    let (app, mut attempts) = controlled_all("hearthd", &[JOBS.backoff(HOUR)], 1);
-    let (_directory, node) = start_after("0.5.0", app()).await;
-    node.ready().await.unwrap();
-    let store = node.store();
-    let keyed = || write(&store, |tx| _ = tx.enqueue(JOBS, &1).key("k"));
-    assert_fails(keyed().await, Code::LevelTooLow, "upgrade --commit");
-    enqueue(&store, 0..1).await;
-    attempts.expect(0, 1).await.result.send(Err("first")).unwrap();
-    wait_for_rows(&store, "waiting/", 1).await;
-
-    commit_upgrade(&node).await;
-    keyed().await.unwrap();
-    attempts.expect(1, 1).await;
-    node.shutdown().await.unwrap();
 }

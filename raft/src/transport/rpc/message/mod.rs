@@ -185,8 +185,8 @@ impl RequestV1<'_> {
             | Self::CompareLog(_)
             | Self::AsideDirectories
             | Self::Application
-            | Self::Policy { .. } => PROTOCOL_VERSION_MIN,
-            Self::ClaimApplicationMember { .. } => 14,
+            | Self::Policy { .. }
+            | Self::ClaimApplicationMember { .. } => PROTOCOL_VERSION_MIN,
         }
     }
 }

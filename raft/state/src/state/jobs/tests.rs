@@ -203,5 +203,5 @@ fn enqueuer_gains_only_the_right_to_put_job_rows() {
         let reply = submit(&mut state_at(LEVEL_11), enqueuer(), &txn_of([op]));
         assert_eq!(reply != Reply::Rejected(Rejection::Forbidden), is_allowed);
     }
-    assert_eq!(command(enqueuer(), &txn_of([])).check().unwrap().0, LEVEL_10);
+    assert_eq!(command(enqueuer(), &txn_of([])).check().unwrap().0, LEVEL_11);
 }

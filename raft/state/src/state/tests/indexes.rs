@@ -10,7 +10,6 @@ use super::validation::holds;
 use super::*;
 use crate::command::index::{IndexStep, IndexViolation};
 use crate::command::key::KeyRange;
-use crate::command::level::{LEVEL_10, LEVEL_11};
 use crate::command::once_key::once_key;
 use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
@@ -257,17 +256,7 @@ fn number_of_indexes_is_limited() {
 }
 
 #[test]
-fn commands_on_an_index_with_a_cast_need_level_11() {
-    for (name, level) in [("t/:by:a,b::time", LEVEL_11), ("t::time:by:a", LEVEL_10)] {
-        let read = txn(vec![index_unchanged(name, KeyRange::all(), 0, 0)], vec![], vec![]);
-        for op in [create(name), drop_index(name), next_step(&State::default(), name), read] {
-            assert_eq!(plain(&op).check().unwrap().0, level, "{op:?}");
-        }
-    }
-}
-
-#[test]
-fn commands_need_level_10_and_permission() {
+fn commands_need_permission() {
     let read = txn(vec![index_unchanged(UNIQUE, KeyRange::all(), 0, 0)], vec![], vec![]);
     for (op, role, prefix, is_allowed) in [
         (create(UNIQUE), "admin", "", true),
@@ -277,7 +266,7 @@ fn commands_need_level_10_and_permission() {
         (read.clone(), "read", "t/", true),
         (read, "read", "t/1", false),
     ] {
-        assert_eq!(plain(&op).check().unwrap().0, LEVEL_10);
+        plain(&op).check().unwrap();
         let grant = Grant { name: "n".into(), role: role.into(), prefixes: vec![prefix.into()] };
         let checked =
             State::default().policy.check_write(&Principal::Configured(grant), &op, &[], 0);

@@ -78,9 +78,8 @@ pub enum DataDirError {
     /// The directory has not completed the upgrade to the previous release.
     #[error(
         "data_dir {path} is at feature level {level}, but this version requires level \
-         {LEVEL_OLDEST}; it was left untouched. {UPGRADE_ADVICE}, or restore a backup with this \
-         version. If only this node is behind, let it catch up with 0.5.0, or move the contents of \
-         data_dir elsewhere so that it joins again"
+         {LEVEL_OLDEST}; it was left untouched. {UPGRADE_ADVICE}. If other members are already \
+         at level {LEVEL_OLDEST}, move the contents of data_dir elsewhere so that this node joins again"
     )]
     UpgradeRequired {
         /// Path of the directory.
