@@ -45,14 +45,14 @@ pub(super) struct MemberHealth {
     pub(super) is_voter: bool,
     /// Whether its store is ready, and it is not stopping.
     pub(super) is_ready: bool,
-    /// `None` if it did not respond, or runs release 0.5.0.
+    /// `None` if it did not respond.
     pub(super) report: Option<HealthReport>,
 }
 
 impl MemberHealth {
     /// Returns whether it can serve the application's requests.
     pub(super) fn is_serving(&self) -> bool {
-        self.is_ready && !self.is_blocked() && self.report.as_ref().is_none_or(|own| own.is_set_up)
+        self.is_ready && self.report.as_ref().is_some_and(|own| own.is_set_up && !own.is_blocked)
     }
 
     pub(super) fn is_blocked(&self) -> bool {

@@ -132,13 +132,7 @@ impl Tenure {
     }
 
     async fn write(&self, record: &HolderRecord) -> anyhow::Result<()> {
-        match self.store.put(&self.key, record).await.map(drop) {
-            // This happens below feature level 11. The job may be the one that deletes data.
-            Err(error) if error.code() == Code::StorageFull => {
-                tracing::warn!(key = self.key.as_str(), %error, "cannot update the record of a job");
-                Ok(())
-            }
-            written => Ok(written?),
-        }
+        self.store.put(&self.key, record).await?;
+        Ok(())
     }
 }

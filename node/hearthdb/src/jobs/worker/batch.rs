@@ -73,8 +73,6 @@ pub(super) struct BatchOptions {
     pub(super) now_ms: u64,
     /// The due time of the first waiting job.
     pub(super) first_due_ms: Option<u64>,
-    /// Whether the cluster is at [`EXTENDED_LEVEL`](hearthdb_store::queue::layout::EXTENDED_LEVEL).
-    pub(super) is_extended: bool,
     pub(super) is_store_full: bool,
 }
 
@@ -189,15 +187,13 @@ impl Batch {
 
     /// Returns where a job waits for the turn of its queue, if it has been interrupted.
     fn interrupted(&self, id: Id, row: &JobRow) -> Option<JobLocation> {
-        let interruptions = row.interruptions.filter(|_| self.options.is_extended)?;
+        let interruptions = row.interruptions?;
         Some(JobLocation::interrupted(interruptions, id))
     }
 
     fn after_backoff(&self, id: Id, row: &JobRow, at_ms: u64) -> JobLocation {
-        let BatchOptions { queue, is_extended, .. } = self.options;
-        // Release 0.5.0, to which the cluster may still return, knows no other state.
-        let state = if is_extended { JobState::Retrying } else { JobState::Waiting };
-        JobLocation { state, due_ms: at_ms.saturating_add(queue.backoff_ms(row.attempts)), id }
+        let due_ms = at_ms.saturating_add(self.options.queue.backoff_ms(row.attempts));
+        JobLocation { state: JobState::Retrying, due_ms, id }
     }
 
     /// Records an unsuccessful attempt, and puts the job at `retry` unless that was its last.

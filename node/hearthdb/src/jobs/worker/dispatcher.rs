@@ -14,9 +14,7 @@ use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
 use hearthdb_server::request::application_health::Progress;
 use hearthdb_server::request::jobs::state_range;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{
-    EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS,
-};
+use hearthdb_store::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
 use hearthdb_store::{Code, Error, Id, Result, Store};
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
@@ -264,7 +262,6 @@ impl Dispatcher {
                 session: self.session,
                 now_ms: self.raft.now_ms(),
                 first_due_ms,
-                is_extended: view.feature_level() >= EXTENDED_LEVEL,
                 is_store_full,
             };
             self.store.transact(async move |tx| Batch::write(tx, steps, options).await)

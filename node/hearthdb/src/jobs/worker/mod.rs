@@ -31,7 +31,7 @@ use hearthdb_server::request::application_health::ApplicationState;
 use hearthdb_server::request::jobs::state_range;
 use hearthdb_store::Queue;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{EXTENDED_LEVEL, JobState, QueueKeys};
+use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use prometheus::{IntCounterVec, Registry};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -244,10 +244,7 @@ impl Worker {
         };
         tracing::info!(job = lock, "handing over the queue, because {reason}");
         handed_over.send_replace(true);
-        // A worker of release 0.5.0 would run the claimed jobs again at once.
-        if host.raft.unchecked_view().feature_level() >= EXTENDED_LEVEL {
-            tenure.session.unlock(&lock).await;
-        }
+        tenure.session.unlock(&lock).await;
         let time_max = self.declaration.queue.timeout;
         // A runtime that makes progress now and then cancels its overdue attempts itself.
         loop {
