@@ -139,7 +139,7 @@ pub struct QueueStatus {
     /// Whether an operator has paused this queue, or all queues.
     #[serde(default)]
     pub paused: bool,
-    /// Number of jobs that are due or delayed. Below feature level 11, it includes retries.
+    /// Number of jobs that are due or delayed.
     pub waiting: u64,
     /// Number of jobs that were enqueued for a time, and have not started.
     #[serde(default)]

@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::UNIX_EPOCH;
 
 use futures_util::future::BoxFuture;
 use hearthdb_api::cluster::ClusterClock;
@@ -62,17 +61,7 @@ impl Attempt for RemoteAttempt {
     }
 
     fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {
-        Box::pin(async move {
-            match self.store.0.read("/v1/cluster/clock").await.map_err(Error::from) {
-                // Release 0.5.0 does not report its clock.
-                Err(error) if error.code() == Code::NotFound => {
-                    let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-                    let clock_ms = now.as_millis().try_into().unwrap_or(u64::MAX);
-                    Ok(ClusterClock { clock_ms, level: 10 })
-                }
-                result => result,
-            }
-        })
+        Box::pin(async move { Ok(self.store.0.read("/v1/cluster/clock").await?) })
     }
 
     fn is_speculative(&self) -> bool {

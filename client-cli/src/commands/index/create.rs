@@ -1,8 +1,6 @@
 //! `hearth index create`
 
 use hearth_client::client::Client;
-use hearth_client::error::Error;
-use hearthdb_model::index::IndexDefinition;
 
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -22,16 +20,7 @@ pub struct Create {
 impl Create {
     /// Declares the index.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let has_cast = self.name.parse::<IndexDefinition>().is_ok_and(|index| index.has_cast());
-        match client.create_index(&self.name).await {
-            // Release 0.5.0 takes the colons of a cast for a mistake.
-            Err(Error::Api(problem)) if has_cast && problem.detail.contains("PREFIX:by:FIELDS") => {
-                let message = "the node is too old for an index with a cast. Upgrade every member, \
-                    and run `hearth cluster upgrade --commit`";
-                return Err(Failure::Failed(message.to_owned()));
-            }
-            created => created?,
-        }
+        client.create_index(&self.name).await?;
         output.note(&format!("index {} declared. See `hearth index list`", self.name));
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use hearth_client::client::Client;
 use hearthdb_model::keys::QUEUES_PAUSED_KEY;
-use hearthdb_store::queue::layout::{EXTENDED_LEVEL, QueueKeys};
+use hearthdb_store::queue::layout::QueueKeys;
 use hearthdb_store::{Key, Table};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -34,13 +34,6 @@ impl Queues {
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
         let cluster = client.cluster().await?;
-        if cluster.level < EXTENDED_LEVEL {
-            return Err(Failure::Failed(format!(
-                "a pause requires feature level {EXTENDED_LEVEL}, but the cluster is at level {}. \
-                 Upgrade every member, and run `hearth cluster upgrade --commit`",
-                cluster.level
-            )));
-        }
         self.queue.iter().try_for_each(|queue| super::ensure_exists(&cluster, queue))?;
         client.store().put(self.key(), &()).await?;
         output.json_or_line(&json!({"paused": true}), &format!("paused {}", self.subject()))

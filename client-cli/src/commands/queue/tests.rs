@@ -78,7 +78,7 @@ async fn output_matches_transcript() {
         ("queue jobs mail", vec![none(), none(), none(), interrupted(), retrying(), one()]),
         ("queue jobs mail --state retrying -o json", vec![retrying()]),
         ("queue jobs mail --state done", vec![]),
-        ("queue pause mail", vec![status()]),
+        ("queue pause mail", vec![status(), json(r#"{"key":"k","revision":10,"created":true}"#)]),
         ("queue pause", vec![]),
         ("queue resume mail", vec![status(), deleted(), missing()]),
         ("queue retry mail --all --state running", vec![]),

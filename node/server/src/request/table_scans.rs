@@ -136,7 +136,7 @@ impl TableScans {
     }
 }
 
-/// Returns the scans of all members. One that is unreachable, or runs release 0.5.0, reports none.
+/// Returns the scans of all members. One that is unreachable reports none.
 pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
     let query = |(id, _)| store.query_member(id, TOPIC, Bytes::new(), QUERY_TIMEOUT);
     let responses = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;

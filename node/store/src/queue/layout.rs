@@ -32,8 +32,6 @@ use serde_json::value::RawValue;
 use crate::name::decode_name;
 use crate::{Code, Error, Id, Result};
 
-/// The feature level of keys, times, pauses and the state [`JobState::Retrying`].
-pub const EXTENDED_LEVEL: u16 = 11;
 /// Maximum size of a job's key. Percent-encoding can triple it.
 pub const KEY_BYTES_MAX: usize = 128;
 /// Maximum size of a queue's name.

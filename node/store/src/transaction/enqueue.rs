@@ -15,11 +15,11 @@ use serde::de::DeserializeOwned;
 use crate::backend::Expiry;
 use crate::queue::delay_ms;
 use crate::queue::layout::{
-    EXTENDED_LEVEL, JobLocation, JobRow, JobState, QueueKeys, check_key, is_new_row, new_row,
+    JobLocation, JobRow, JobState, QueueKeys, check_key, is_new_row, new_row,
 };
 use crate::transaction::job_request::{JobRequest, Start};
 use crate::transaction::write_set::Change;
-use crate::{Code, Error, Id, Queue, Result, Transaction};
+use crate::{Id, Queue, Result, Transaction};
 
 const AT_ONCE: Start = Start::After(Duration::ZERO);
 
@@ -130,9 +130,6 @@ impl Transaction {
 
     async fn write_job(&self, request: JobRequest, clock: ClusterClock) -> Result<()> {
         let JobRequest { keys, key, payload, start } = request;
-        if key.is_some() || !matches!(start, Start::After(_)) {
-            require_extended_level(clock.level)?;
-        }
         let (mut location, scheduled_at_ms) = start.locate(clock.clock_ms);
         let row = payload.map(|payload| new_row(&payload, key.as_deref(), scheduled_at_ms));
         if let Some(key) = &key {
@@ -200,18 +197,6 @@ impl Start {
             Self::Slot(slot_ms) => (JobLocation::waiting(clock_ms, Id::at(slot_ms)), Some(slot_ms)),
         }
     }
-}
-
-/// A worker of an earlier release would overlap the jobs of a key, and ignore those with a time.
-fn require_extended_level(level: u16) -> Result<()> {
-    if level >= EXTENDED_LEVEL {
-        return Ok(());
-    }
-    let detail = format!(
-        "a job with a key or a time requires feature level {EXTENDED_LEVEL}, but the cluster is at \
-         level {level}. Upgrade every member, and run `hearth cluster upgrade --commit`"
-    );
-    Err(Error::new(Code::LevelTooLow, detail).misuse())
 }
 
 /// An invalid value counts as absent, and so is replaced by the next enqueue.

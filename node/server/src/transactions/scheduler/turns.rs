@@ -20,7 +20,7 @@ use crate::transactions::scheduler::arbiter::{Arbiter, Holder, LEASE, Speed};
 use crate::transactions::scheduler::busy_keys::{self, BusyKeys};
 use crate::transactions::scheduler::round::SLOW_SLOT_TIME;
 
-/// The topic of the member RPC for turns and busy keys, as release 0.5.0 names it.
+/// The topic of the member RPC for turns and busy keys. Release 0.6.0 uses this name.
 pub const TOPIC: &str = "contention";
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a node stops renewing its turn, in case its application is blocked.
@@ -41,9 +41,6 @@ enum Message {
     Wait(Holder, u32),
     Renew(Holder),
     End(Holder),
-    /// Release 0.5.0 sends these two instead, with the ID of its node.
-    WaitForTurn(u64),
-    EndTurn(u64),
     /// The bounds of busy ranges.
     Busy(Vec<(Vec<u8>, Option<Vec<u8>>)>),
 }
@@ -142,15 +139,12 @@ pub(super) async fn handle(
     arbiter: &Arbiter,
     busy_keys: &BusyKeys,
 ) -> Result<(), String> {
-    let fast = |node| Holder { node, speed: Speed::Fast };
     match serde_json::from_slice(request).map_err(|error| format!("invalid request: {error}"))? {
         Message::Wait(holder, age_ms) => {
             arbiter.wait(holder, Duration::from_millis(age_ms.into())).await
         }
         Message::Renew(holder) => arbiter.renew(holder),
         Message::End(holder) => arbiter.end(holder),
-        Message::WaitForTurn(node) => arbiter.wait(fast(node), Duration::ZERO).await,
-        Message::EndTurn(node) => arbiter.end(fast(node)),
         Message::Busy(ranges) => {
             for (start, end) in ranges {
                 busy_keys.insert(KeyRange { start: start.into(), end: end.map(Key::from) });
