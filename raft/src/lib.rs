@@ -74,7 +74,6 @@ pub use hearthdb_state::command::accounts::{
 pub use hearthdb_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
 pub use hearthdb_state::command::index::IndexViolation;
 pub use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use hearthdb_state::command::level::index_level;
 pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
 pub use hearthdb_state::command::once_key::{UserHash, once_key, user_of};
 pub use hearthdb_state::command::op::{

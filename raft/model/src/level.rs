@@ -1,8 +1,6 @@
 //! Feature levels: the set of features that every member of a cluster supports, see
 //! `hearthdb_raft::membership`.
 
-use crate::index::IndexDefinition;
-
 /// The level of release 0.2.0. Levels 1 to 6 belonged to unreleased builds and must not be reused.
 pub const LEVEL_7: u16 = 7;
 
@@ -38,9 +36,3 @@ pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.6.0, one rele
 
 /// The newest level that this build supports.
 pub const LEVEL_LATEST: u16 = LEVEL_11;
-
-/// Returns the level that every command on the index `name` requires.
-pub fn index_level(name: &str) -> u16 {
-    let has_cast = name.parse::<IndexDefinition>().is_ok_and(|index| index.has_cast());
-    if has_cast { LEVEL_11 } else { LEVEL_10 }
-}

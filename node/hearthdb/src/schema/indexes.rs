@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hearthdb_api::tables::RowFailure;
 use hearthdb_raft::{
-    IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext, index_level,
+    IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext,
 };
 use hearthdb_server::request::declared_indexes::is_ready;
 use hearthdb_server::request::node_state::NodeState;
@@ -70,8 +70,7 @@ impl Builds {
         }
     }
 
-    /// Waits until each is ready, unless the feature level is too low for it. That cannot be raised
-    /// before the rolling upgrade has finished, which waits for this node.
+    /// Waits until each is ready.
     async fn wait(&mut self) {
         let mut interval = POLL_INTERVAL_MIN;
         loop {
@@ -83,7 +82,6 @@ impl Builds {
                 *self.node.indexes.failure.lock() = failure;
                 let view = store.unchecked_view();
                 if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
-                    self.indexes.iter().for_each(|index| index.warn_if_deferred(&view));
                     return;
                 }
             }
@@ -92,7 +90,7 @@ impl Builds {
         }
     }
 
-    /// Declares them after an upgrade or a drop. The node stays ready, or else all would stop serving.
+    /// Declares them after a drop. The node stays ready, or else all would stop serving.
     async fn maintain(mut self) {
         while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
             for index in &mut self.indexes {
@@ -173,24 +171,8 @@ impl Build {
         view.index_status(self.name()).filter(|status| status.state != IndexState::Dropping)
     }
 
-    fn is_deferred(&self, view: &State) -> bool {
-        view.feature_level() < index_level(self.name())
-    }
-
     fn lets_node_start(&self, view: &State) -> bool {
-        self.next_check == Check::Passed
-            && (is_ready(view, &self.declaration.definition) || self.is_deferred(view))
-    }
-
-    fn warn_if_deferred(&self, view: &State) {
-        if self.is_deferred(view) {
-            tracing::warn!(
-                index = self.name(),
-                "the index requires feature level {}. Its queries, and puts to its table if it is \
-                 unique, fail until you run hearth cluster upgrade --commit",
-                index_level(self.name())
-            );
-        }
+        self.next_check == Check::Passed && is_ready(view, &self.declaration.definition)
     }
 
     /// Fails if the index is new, and lacks a cast. For one in the local state, this needs no quorum.
@@ -206,10 +188,9 @@ impl Build {
             exists = self.status(&view).is_some();
         }
         match &self.declaration.missing_cast {
-            Some(error) if exists => tracing::warn!(
-                "{error}. Until then, queries can return the wrong rows. If the cluster is being \
-                 upgraded, first run hearth cluster upgrade --commit"
-            ),
+            Some(error) if exists => {
+                tracing::warn!("{error}. Until then, queries can return the wrong rows");
+            }
             Some(error) => return Err(error.clone()),
             None => {}
         }
@@ -266,10 +247,6 @@ impl Build {
         store: &RaftStore,
         failure: Option<String>,
     ) -> Result<(), BuildError> {
-        let is_deferred = self.is_deferred(&store.unchecked_view());
-        if is_deferred && self.next_check == Check::Passed {
-            return Ok(());
-        }
         let violations = rows.violating_rows(&self.declaration).await?;
         if violations.rows > 0 {
             return Err(BuildError::Failure(describe(&violations), violations));
@@ -278,10 +255,8 @@ impl Build {
         if let Some(reason) = failure.filter(|_| self.has_started) {
             return Err(BuildError::Failure(reason, Violations::default()));
         }
-        if !is_deferred {
-            self.start(store).await?;
-            tracing::info!(index = self.name(), "declared an index");
-        }
+        self.start(store).await?;
+        tracing::info!(index = self.name(), "declared an index");
         Ok(())
     }
 

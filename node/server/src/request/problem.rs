@@ -11,7 +11,7 @@ pub use hearthdb_api::error::{Code, Outcome, ProblemDetails};
 use hearthdb_api::tokens::redact;
 use hearthdb_raft::{
     ChangeError, IndexState, IndexViolation, ReadError, Rejection, Risk, State, WatchError,
-    WriteError, index_level,
+    WriteError,
 };
 
 use crate::request::rejections::Limit;
@@ -109,13 +109,8 @@ impl Problem {
     /// Returns the problem for a query of an index that is not ready in `view`. It omits the reason
     /// for a failure, which names rows, because a public route may return it.
     pub fn index_unavailable(view: &State, name: &str) -> Self {
-        let (level, state) = (view.feature_level(), view.index_status(name).map(|it| it.state));
-        let required = index_level(name);
+        let state = view.index_status(name).map(|status| status.state);
         let reason = match state {
-            _ if level < required => &format!(
-                "requires feature level {required}, but the cluster is at level {level}. Upgrade \
-                 every member, then run hearth cluster upgrade --commit"
-            ),
             None | Some(IndexState::Dropping) => {
                 "does not exist. Declare it with App::index or Client::create_index"
             }

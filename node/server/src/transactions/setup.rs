@@ -56,15 +56,12 @@ pub(super) fn needs_indexes(node: &NodeState, view: &State) -> bool {
     is_setting_up(node) && node.indexes.is_pending(view)
 }
 
-/// During the setup, waits until the declared indexes are ready, as after an upgrade or a drop.
+/// During the setup, waits until the declared indexes are ready, as after a drop.
 pub(super) async fn wait_for_indexes(node: &NodeState) {
     let must_wait =
         || node.store.get().is_some_and(|store| needs_indexes(node, &store.unchecked_view()));
     if must_wait() {
-        tracing::warn!(
-            "the setup waits for its indexes. See hearth index list. During an upgrade, upgrade \
-             every member, then run hearth cluster upgrade --commit"
-        );
+        tracing::warn!("the setup waits for its indexes. See hearth index list");
     }
     while must_wait() {
         Box::pin(sleep(RETRY_DELAY)).await;

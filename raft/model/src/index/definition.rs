@@ -72,11 +72,6 @@ impl IndexDefinition {
         &self.name[self.fields_start..]
     }
 
-    /// Returns whether a field has a cast. Releases before 0.6.0 cannot parse such a name.
-    pub fn has_cast(&self) -> bool {
-        self.fields().any(|field| field.cast.is_some())
-    }
-
     /// Returns whether rows must have different terms, except those that
     /// [have a null](crate::index::has_null).
     pub fn is_unique(&self) -> bool {
