@@ -1,13 +1,4 @@
 {{- $name := include "hearth.name" . }}
-{{- /* Only a StatefulSet from the chart of 0.4.0 lacks the label. */}}
-{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
-{{- if and (eq (dig "spec" "serviceName" "" $old) (print .Release.Name "-nodes")) (not (dig "metadata" "labels" "app.kubernetes.io/instance" "" $old)) }}
-{{- if ne $name .Release.Name }}
-{{- fail (printf "the StatefulSet %[1]s would become %[2]s, with new volumes. Set this chart's fullnameOverride to %[1]s" .Release.Name $name) }}
-{{- else if gt (int $old.spec.replicas) (int .Values.replicas) }}
-{{- fail (printf "the pods of the previous chart cannot leave the cluster. Upgrade with replicas=%v, and then scale down" $old.spec.replicas) }}
-{{- end }}
-{{- end }}
 {{- range list .Values.backups.directory .Values.restore.from }}
 {{- if and (hasPrefix "/" .) (not $.Values.backups.existingClaim) }}
 {{- fail (printf "%s is not on a volume. Set backups.existingClaim, or use an s3:// URL" .) }}

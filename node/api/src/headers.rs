@@ -30,8 +30,6 @@ pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-o
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 /// On `/livez`: `unoptimised` if the node is a debug build. Otherwise absent.
 pub const HEARTH_BUILD: HeaderName = HeaderName::from_static("hearth-build");
-/// On `/livez`: whether users are `enabled` or `disabled`. Absent if the node does not know.
-pub const HEARTH_USERS: HeaderName = HeaderName::from_static("hearth-users");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.

@@ -343,7 +343,7 @@ impl Transcript {
             let (name, value) = header.split_once(": ").unwrap_or((header, ""));
             let value = match name {
                 "date" | "connection" | "hearth-node" | "hearth-cluster-id" => continue,
-                "hearth-build" | "hearth-users" => continue,
+                "hearth-build" => continue,
                 "content-length" if !directives.headers_only && !body.is_empty() => continue,
                 "content-length" if directives.headers_only => "*".to_owned(),
                 "hearth-revision"

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearthdb_api::headers::{HEARTH_BUILD, HEARTH_USERS};
+use hearthdb_api::headers::HEARTH_BUILD;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::health::{
     CHECK_NAMES, Check, application_check, format_check, leader_contact_error, ready_checks,
@@ -54,31 +54,15 @@ struct ExcludeQuery {
             headers(
                 ("hearth-build" = String, description = "`unoptimised` in a debug build, \
                     otherwise absent"),
-                ("hearth-users" = String, description = "`enabled` if the cluster authenticates \
-                    users, or `disabled`. Absent if this node does not know. Only for the HAProxy \
-                    file of 0.4.0"),
             )
         ),
         HealthErrors,
     ),
 ))]
-pub(crate) async fn live(
-    State(node): State<Arc<NodeState>>,
-    uri: Uri,
-) -> Result<Response, Problem> {
+pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
-    // The HAProxy file of 0.4.0 remembers the last value. Without the header, it would keep using
-    // open compute-only nodes after users are enabled.
-    let users = node.store.get().and_then(|store| {
-        // Read first, because the policy may be replaced in between.
-        let is_known = store.is_policy_known();
-        match store.policy().accounts.is_enabled {
-            true => Some([(HEARTH_USERS, "enabled")]),
-            false => is_known.then_some([(HEARTH_USERS, "disabled")]),
-        }
-    });
-    Ok((build, users, health_response(is_verbose, &[("process", Ok(()))], "")).into_response())
+    Ok((build, health_response(is_verbose, &[("process", Ok(()))], "")).into_response())
 }
 
 /// Check readiness
