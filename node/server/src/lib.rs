@@ -3,7 +3,8 @@
 //! 1. [`connections`] has listeners and connections.
 //! 2. [`transactions`] has the `Store` of an application, and the queue for busy keys.
 //! 3. [`request`] has authentication, admission control, reads and writes.
-//! 4. [`security`] has credentials.
+//! 4. [`status`] has the status of jobs, backups and table scans.
+//! 5. [`security`] has credentials.
 //!
 //! `hearthdb-http` and `hearthdb-etcd` translate between their protocols and the request layer, and
 //! `hearth` starts them. All replicated state is accessed through `hearthdb_raft::RaftStore`.
@@ -24,4 +25,5 @@ pub mod limits;
 pub mod request;
 pub mod runtime;
 pub mod security;
+pub mod status;
 pub mod transactions;

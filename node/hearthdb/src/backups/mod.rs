@@ -26,7 +26,7 @@ use hearthdb_monitoring::metrics::gauge;
 use hearthdb_raft::RaftStore;
 use hearthdb_s3::listing::{PREFIX, SUFFIX};
 use hearthdb_server::audit;
-use hearthdb_server::request::backups::{BackupTracker, unix_seconds};
+use hearthdb_server::status::backups::{BackupTracker, unix_seconds};
 use prometheus::{IntGauge, PullingGauge, Registry};
 
 use crate::backups::location::{BackupDirectory, BackupLocation};

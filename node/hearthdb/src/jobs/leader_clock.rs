@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_raft::RaftStore;
-use hearthdb_server::request::jobs::wall_clock_ms;
+use hearthdb_server::status::jobs::wall_clock_ms;
 use tokio::time::Instant;
 
 /// The topic of the query that [`local_reading`] responds to.

@@ -6,9 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use hearthdb_raft::RaftStore;
-use hearthdb_server::request::application_health::ApplicationState;
 use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::application_health::ApplicationState;
 use serde::{Deserialize, Serialize};
 
 use crate::quorum_guard;

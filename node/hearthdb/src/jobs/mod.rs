@@ -46,9 +46,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_raft::{Fence, RaftStore};
-use hearthdb_server::request::application_health::ApplicationState;
-use hearthdb_server::request::jobs::DeclaredJobs;
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::application_health::ApplicationState;
+use hearthdb_server::status::jobs::DeclaredJobs;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_server::transactions::scheduler::Scheduler;
 use hearthdb_store::Store;

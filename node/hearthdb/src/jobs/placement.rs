@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use hearthdb_raft::{KeyRange, RaftStore, WatchOutcome, lock_prefix};
-use hearthdb_server::request::application_health::ApplicationState;
+use hearthdb_server::status::application_health::ApplicationState;
 use tokio::time::sleep;
 
 use crate::jobs::JobHost;

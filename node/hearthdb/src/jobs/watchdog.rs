@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use hearthdb_server::request::application_health::{ApplicationState, Progress};
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::application_health::{ApplicationState, Progress};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 

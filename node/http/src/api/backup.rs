@@ -8,18 +8,19 @@ use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
+#[cfg(test)]
+use hearthdb_api::schema::Binary;
 use hearthdb_server::chunk_writer::ChunkWriter;
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::admission::Work;
-use hearthdb_server::request::backups::announce_download;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::Problem;
-
-use crate::extract::consistency::read_view;
-use crate::openapi::errors;
+use hearthdb_server::status::backups::announce_download;
 
 #[cfg(test)]
-use {crate::extract::consistency::ReadQuery, hearthdb_api::schema::Binary};
+use crate::extract::consistency::ReadQuery;
+use crate::extract::consistency::read_view;
+use crate::openapi::errors;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
 

@@ -4,8 +4,8 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::request::application_health::ApplicationState;
 use crate::request::node_state::NodeState;
+use crate::status::application_health::ApplicationState;
 
 /// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`application_check`].
 pub const CHECK_NAMES: [&str; 10] = [

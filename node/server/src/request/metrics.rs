@@ -12,8 +12,8 @@ use prometheus::{
 };
 
 use crate::request::admission::AdmissionGate;
-use crate::request::index_metrics::IndexMetrics;
 use crate::request::rejections::{Limit, RejectionCounters};
+use crate::status::index_metrics::IndexMetrics;
 
 /// The values of the `method` label. Clients can invent methods, so all others share one value to
 /// limit cardinality.

@@ -23,20 +23,20 @@ use crate::request::access::AccessControl;
 use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
-use crate::request::application_health::ApplicationHealth;
-use crate::request::backups::BackupTracker;
 use crate::request::buffers::Buffers;
-use crate::request::cluster_state::ClusterState;
 use crate::request::declared_indexes::DeclaredIndexes;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
-use crate::request::jobs::Jobs;
 use crate::request::log_readers::LogReaders;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
-use crate::request::table_scans::TableScans;
+use crate::status::application_health::ApplicationHealth;
+use crate::status::backups::BackupTracker;
+use crate::status::cluster_state::ClusterState;
+use crate::status::jobs::Jobs;
+use crate::status::table_scans::TableScans;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
 pub const ETCD_URL_TOPIC: &str = "etcd_url";

@@ -15,7 +15,7 @@ use hearthdb_store::backend::{
 use hearthdb_store::{Entry, Result};
 use tracing::Span;
 
-use crate::request::jobs;
+use crate::status::jobs;
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::live::LocalSubscription;
 use crate::transactions::local_store::LocalStore;

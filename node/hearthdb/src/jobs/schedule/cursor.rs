@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearthdb_api::cluster::ScheduleStatus;
 use hearthdb_model::keys::SCHEDULE_PREFIX;
-use hearthdb_server::request::jobs::wall_clock_ms;
+use hearthdb_server::status::jobs::wall_clock_ms;
 use hearthdb_store::Table;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use axum::BoxError;
 use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
-use hearthdb_server::request::application_health::Progress;
-use hearthdb_server::request::jobs::state_range;
+use hearthdb_server::status::application_health::Progress;
+use hearthdb_server::status::jobs::state_range;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
 use hearthdb_store::{Code, Error, Id, Result, Store};

@@ -6,7 +6,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use hearthdb_raft::State;
-use hearthdb_server::request::jobs::{is_paused, state_range};
+use hearthdb_server::status::jobs::{is_paused, state_range};
 use hearthdb_store::Id;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 

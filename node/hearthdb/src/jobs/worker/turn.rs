@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use hearthdb_raft::RaftStore;
-use hearthdb_server::request::jobs::{INTERRUPTED_LOCK, is_paused, state_range};
+use hearthdb_server::status::jobs::{INTERRUPTED_LOCK, is_paused, state_range};
 use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use tokio::sync::watch;
 use tokio::time::sleep;

@@ -5,8 +5,8 @@ use axum::http::Uri;
 use hearthdb_api::cluster::ClusterClock;
 use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
-use hearthdb_server::request::jobs::cluster_clock;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_server::status::jobs::cluster_clock;
 
 use crate::openapi::errors;
 

@@ -19,7 +19,7 @@ use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
-use hearthdb_server::request::table_scans;
+use hearthdb_server::status::table_scans;
 
 use crate::api::{history, indexes};
 use crate::openapi::errors;

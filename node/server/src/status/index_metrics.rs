@@ -4,14 +4,14 @@ use hearthdb_monitoring::metrics::{gauge, gauge_vec};
 use hearthdb_raft::{IndexState, State};
 use prometheus::{IntGauge, IntGaugeVec, Registry};
 
-pub(super) struct IndexMetrics {
+pub(crate) struct IndexMetrics {
     indexes: IntGaugeVec,
     entries: IntGauge,
     pending_rows: IntGauge,
 }
 
 impl IndexMetrics {
-    pub(super) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub(crate) fn register(registry: &Registry) -> Result<Self, prometheus::Error> {
         let by_state = "Number of indexes that are building, ready, failed or dropping.";
         let pending = "Number of rows that the running index builds have yet to read.";
         Ok(Self {
@@ -21,7 +21,7 @@ impl IndexMetrics {
         })
     }
 
-    pub(super) fn update(&self, view: &State) {
+    pub(crate) fn update(&self, view: &State) {
         let [mut building, mut ready, mut failed, mut dropping] = [0; 4];
         let (mut entries, mut pending_rows) = (0, 0);
         for index in view.index_statuses() {

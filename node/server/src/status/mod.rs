@@ -1,0 +1,9 @@
+//! The status of a node's background work. The crate `hearthdb` does that work and reports it here, and
+//! the APIs and the metrics read it.
+
+pub mod application_health;
+pub mod backups;
+pub mod cluster_state;
+pub(crate) mod index_metrics;
+pub mod jobs;
+pub mod table_scans;
