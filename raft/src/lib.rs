@@ -54,6 +54,7 @@
 mod clock;
 mod consensus;
 mod membership;
+mod messages;
 mod policy_follower;
 mod recovery;
 #[cfg(test)]
@@ -67,6 +68,7 @@ mod transport;
 
 pub use clock::anchor::DOWNTIME_MAX;
 pub use clock::shift::ClockShift;
+pub use hearthdb_io::threads::yielding::yield_to_others;
 pub use hearthdb_model::backup::BackupHeader;
 pub use hearthdb_state::command::accounts::{
     ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
@@ -111,12 +113,7 @@ pub use hearthdb_state::state::record::{
     ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,
 };
 pub use hearthdb_state::state::sessions::Session;
-pub use hearthdb_state::threads::yielding::yield_to_others;
 pub use hearthdb_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
-pub use hearthdb_state::types::member_change::{
-    Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
-};
-pub use hearthdb_state::types::member_change_error::{ChangeError, Risk};
 pub use hearthdb_state::types::write_outcome::CommittedWrite;
 pub use hearthdb_state::value_log::directory::open_value_files_max;
 pub use hearthdb_state::watch::read_watch::ReadWatch;
@@ -132,6 +129,10 @@ pub use membership::application::Application;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::cluster_id::ClusterOrigin;
 pub use membership::reconfiguration::MembershipOptions;
+pub use messages::member_change::{
+    Change as MemberChange, ChangeMode, ChangeOutcome, ChangeRequest, MemberSummary, quorum,
+};
+pub use messages::member_change_error::{ChangeError, Risk};
 pub use policy_follower::PolicyFollower;
 pub use recovery::error::RecoveryError;
 pub use recovery::foreign::{ForeignState, restore_foreign};

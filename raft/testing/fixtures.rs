@@ -6,7 +6,7 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_state::codec::{decode_v2, encode_v2};
+use hearthdb_io::codec::{decode_v2, encode_v2};
 use hearthdb_state::command::Command;
 use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::key::{Key, KeyRange};

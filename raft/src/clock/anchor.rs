@@ -8,7 +8,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use hearthdb_state::sys;
+use hearthdb_io::sys;
 use hearthdb_storage::disk::marker;
 
 /// Maximum plausible downtime of the entire cluster, long enough to cover a holiday. If the wall

@@ -33,7 +33,7 @@ use std::sync::Once;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use hearthdb_state::sys;
+use hearthdb_io::sys;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::anchor;

@@ -30,9 +30,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use hearthdb_io::threads::pipeline::Pipeline;
+use hearthdb_io::threads::yielding::yield_to_others;
 use hearthdb_state::command::batch::CommandBatch;
-use hearthdb_state::threads::pipeline::Pipeline;
-use hearthdb_state::threads::yielding::yield_to_others;
 use hearthdb_state::types::raft::{Responder, TypeConfig};
 use hearthdb_state::types::write_outcome::ProposeError;
 use hearthdb_storage::log::in_flight_sync::StallDetector;

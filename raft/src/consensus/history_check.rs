@@ -21,7 +21,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::quarantine::Divergence;

@@ -13,7 +13,7 @@ use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::jobs::Bookkeeping;
 use hearthdb_state::state::{memory, memory_growth};
-use hearthdb_state::types::member_change::cluster_feature_level;
+use hearthdb_state::types::member::cluster_feature_level;
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use hearthdb_state::value_log::ValueDirectory;
 use hearthdb_storage::log::in_flight_sync::StallDetector;

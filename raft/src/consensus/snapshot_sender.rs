@@ -14,7 +14,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::types::membership_codec::StoredMembershipV2;
 use hearthdb_state::types::raft::{TypeConfig, Vote};
 use hearthdb_storage::checkpoint::outgoing::{OutgoingFiles, PinnedCheckpoint};

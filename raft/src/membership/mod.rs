@@ -4,7 +4,7 @@
 //! roles, and the cluster's feature level. A node's configuration is only used for bootstrapping
 //! and joining, and as a hint for locating peers.
 //!
-//! **Changes.** Any node accepts a [`Change`](hearthdb_state::types::member_change::Change) and
+//! **Changes.** Any node accepts a [`Change`](crate::messages::member_change::Change) and
 //! forwards it to the leader. The leader plans it, rejects it if it is invalid or unsafe, and
 //! otherwise replicates it. Only one change runs at a time. If a majority of the old voters may be
 //! disjoint from one of the new voters, the change uses joint consensus. A leader that finds an

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use hearthdb_state::storage_error::is_corruption;
+use hearthdb_io::storage_error::is_corruption;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::checkpoint::verify::stored_membership;
 use hearthdb_storage::disk::data_dir::{

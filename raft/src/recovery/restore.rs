@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use hearthdb_io::fs;
 use hearthdb_model::keys::QUEUES_PAUSED_KEY;
 use hearthdb_state::command::key::Key;
-use hearthdb_state::fs;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::record::{Metadata, Record, inline_bytes_max};
 use hearthdb_state::types::member::Member;

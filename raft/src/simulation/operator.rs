@@ -9,11 +9,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeRequest};
-use hearthdb_state::types::member_change_error::Risk;
 use hearthdb_storage::log::simulated::set_fsync_delay;
 use tokio::time::sleep;
 
+use crate::messages::member_change::{Change, ChangeMode, ChangeRequest};
+use crate::messages::member_change_error::Risk;
 use crate::simulation::WALL_CLOCK_SKEW;
 use crate::simulation::clients::now;
 use crate::simulation::cluster::{Cluster, Name};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-pub(crate) use hearthdb_state::simulation::random_below;
-use hearthdb_state::simulation::with_rng;
+pub(crate) use hearthdb_io::simulation::random_below;
+use hearthdb_io::simulation::with_rng;
 use rand::Rng;
 use rand::seq::SliceRandom;
 

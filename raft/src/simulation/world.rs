@@ -77,7 +77,7 @@ impl World {
 
 /// Seeds all randomness, and creates a simulation without nodes.
 pub(super) fn empty_simulation<'a>(seed: u64, tick: Duration) -> turmoil::Sim<'a> {
-    hearthdb_state::simulation::start(seed);
+    hearthdb_io::simulation::start(seed);
     turmoil::Builder::new()
         .rng_seed(seed)
         .tick_duration(tick)

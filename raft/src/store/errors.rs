@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use hearthdb_io::storage_error::{is_corruption, is_newer_version};
 use hearthdb_state::command::index::IndexViolation;
 use hearthdb_state::command::reply::Rejection;
 use hearthdb_state::state::event::EventId;
-use hearthdb_state::storage_error::{is_corruption, is_newer_version};
 use hearthdb_storage::disk::data_dir::DataDirError;
 use hearthdb_storage::log::lost_entries::LostEntries;
 use hearthdb_storage::quarantine::Divergence;
@@ -294,6 +294,6 @@ pub(crate) fn to_open_error(error: std::io::Error) -> OpenError {
 pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
 ) -> Result<T, OpenError> {
-    let result = hearthdb_state::threads::blocking::blocking(work).await;
+    let result = hearthdb_io::threads::blocking::blocking(work).await;
     result.map_err(|error| OpenError::Storage(std::io::Error::other(error)))?.map_err(to_open_error)
 }

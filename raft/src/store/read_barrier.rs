@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hearthdb_io::threads::coalesce::Coalescer;
 use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
 use hearthdb_state::state::contents::View;
-use hearthdb_state::threads::coalesce::Coalescer;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 

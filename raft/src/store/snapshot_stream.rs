@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_state::codec;
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::codec;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::types::id_codec::VoteV1;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::incoming::{

@@ -22,7 +22,7 @@ pub struct ClusterStatus {
     /// The reporting node's own status.
     pub node: NodeStatus,
     /// The feature level that every member supports. See
-    /// [`Change::Upgrade`](hearthdb_state::types::member_change::Change::Upgrade).
+    /// [`Change::Upgrade`](crate::messages::member_change::Change::Upgrade).
     pub feature_level: u16,
     /// Whether a change of voters is in progress. If so, `members` already reflects it, and during
     /// joint consensus includes the outgoing voters too.

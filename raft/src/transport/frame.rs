@@ -7,7 +7,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use hearthdb_state::codec::{self, RECORD_BYTES_MAX};
+use hearthdb_io::codec::{self, RECORD_BYTES_MAX};
 use serde::Serialize;
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, Interval, MissedTickBehavior, Sleep};

@@ -6,12 +6,6 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `simulation` | the switch for deterministic simulation |
-//! | `sys` | operating system calls |
-//! | `threads` | background threads, throttling and request coalescing |
-//! | `codec` | versioned bincode encoding |
-//! | `storage_error` | corruption, and the context of errors from files |
-//! | `fs` | file operations that stay in the locked directory |
 //! | `command` | operations, their validation and encoding, and their replies |
 //! | `types` | members, log IDs and openraft's type configuration |
 //! | `value_log` | the files that hold history and large values, their cache and collection |
@@ -31,19 +25,20 @@
 #[cfg(test)]
 extern crate self as hearthdb_state;
 
-pub mod codec;
 pub mod command;
-pub mod fs;
 pub mod mvcc;
-pub mod simulation;
 pub mod snapshot;
 pub mod state;
-pub mod storage_error;
-pub mod sys;
 #[cfg(test)]
 #[path = "../../testing/mod.rs"]
 mod testing;
-pub mod threads;
 pub mod types;
 pub mod value_log;
 pub mod watch;
+
+/// Returns whether sizes are small, so that a short test crosses the boundaries of files and
+/// buffers.
+#[inline]
+fn has_small_sizes() -> bool {
+    cfg!(test) || hearthdb_io::simulation::is_active()
+}

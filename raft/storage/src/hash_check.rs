@@ -17,12 +17,12 @@
 
 use std::sync::Arc;
 
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::snapshot::items;
 use hearthdb_state::snapshot::items::StateEntry;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::hash;
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use parking_lot::Mutex;
 
 /// Number of keys, age lists and cached responses hashed between throttle checks.

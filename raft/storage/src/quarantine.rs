@@ -14,7 +14,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
 use tokio::sync::watch;
 
 use crate::disk::marker;

@@ -18,10 +18,10 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use hearthdb_state::codec::{self, FRAME_HEADER_BYTES};
+use hearthdb_io::codec::{self, FRAME_HEADER_BYTES};
+use hearthdb_io::fs::{self, remove_if_exists};
 use hearthdb_state::command::key::Key;
 use hearthdb_state::command::op::{Op, TxnOp};
-use hearthdb_state::fs::{self, remove_if_exists};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::{ChangeV1, OutcomeV1, PreviousV1};
 use hearthdb_state::state::record::{RecordV1, ValueV1};

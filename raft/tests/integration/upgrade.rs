@@ -6,11 +6,11 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use hearthdb_io::codec;
 use hearthdb_raft::{
     Application, Identity, Member, Op, RaftStore, StoreOptions, SurvivingNode, confirm_cluster,
     rejoin,
 };
-use hearthdb_state::codec;
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearthdb_state::snapshot::frames;
 use hearthdb_state::types::membership_codec::MemberV2;

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use futures_util::{StreamExt, stream};
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::{Entry, LogId, Payload};
 use openraft::network::NetStreamAppend;

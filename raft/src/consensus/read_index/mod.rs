@@ -30,7 +30,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
-use hearthdb_state::threads::coalesce::Coalescer;
+use hearthdb_io::threads::coalesce::Coalescer;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::{StoredMembership, TypeConfig};
 use hearthdb_storage::log::current_vote::CurrentVote;

@@ -5,10 +5,10 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, TryStreamExt};
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::batch::CommandBatch;
 use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::threads::blocking::blocking;
 use hearthdb_state::types::raft::{
     Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig,
 };

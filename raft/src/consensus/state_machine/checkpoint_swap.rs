@@ -12,10 +12,10 @@
 use std::io;
 use std::sync::Arc;
 
+use hearthdb_io::threads::background::{Priority, run_with_priority};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::Changes;
 use hearthdb_state::state::value_reads::ReadMode;
-use hearthdb_state::threads::background::{Priority, run_with_priority};
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;

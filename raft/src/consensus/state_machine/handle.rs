@@ -18,15 +18,15 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::blocking::in_place;
+use hearthdb_io::threads::throttle::Activity;
 use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::Indexes;
 use hearthdb_state::state::policy::Policy;
 use hearthdb_state::state::record::PinnedRecord;
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::blocking::in_place;
-use hearthdb_state::threads::throttle::Activity;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::hash_check::HashChecks;

@@ -13,7 +13,7 @@ mod values;
 use std::io;
 use std::sync::Arc;
 
-use hearthdb_state::codec::CodecError;
+use hearthdb_io::codec::CodecError;
 use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::state::contents::State;

@@ -13,9 +13,9 @@
 use std::collections::BTreeSet;
 
 use hearthdb_state::types::member::MemberRole;
-use hearthdb_state::types::member_change::quorum;
 
 use crate::membership::plan::{Members, MembershipView};
+use crate::messages::member_change::quorum;
 
 /// Maximum number of voters for automatic promotion. Every write waits for a majority of them.
 const VOTERS_MAX: usize = 7;

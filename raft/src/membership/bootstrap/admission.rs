@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::types::member::Member;
-use hearthdb_state::types::member_change::quorum;
 use hearthdb_state::types::raft::{Entry, LogId, Payload, StoredMembership, Vote};
 use hearthdb_storage::disk::data_dir::{DataDir, Identity};
 use hearthdb_storage::log::LogStore;
@@ -19,6 +18,7 @@ use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::policy::{
     WAIT_LOG_INTERVAL, feature_level_for_version, format_members, members_to_wire,
 };
+use crate::messages::member_change::quorum;
 use crate::transport::rpc::message::{BootstrapRequestV1, BootstrapResponseV1};
 
 /// Delay before retrying to start the first term.

@@ -56,10 +56,9 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearthdb_state::types::member::Member;
-use hearthdb_state::types::member_change::quorum;
 use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, Identity};
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -70,6 +69,7 @@ use crate::membership::bootstrap::policy::{
 };
 use crate::membership::cluster_id::{self, ClusterOrigin};
 use crate::membership::join::client::JoinClient;
+use crate::messages::member_change::quorum;
 use crate::transport::frame;
 use crate::transport::handshake::message::{
     Channel, HANDSHAKE_TIMEOUT, HandshakeV1, LocalIdentity,

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
 use hearthdb_state::types::member::MemberRole;
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::raft::{LogId, Membership, StoredMembership};
 use hearthdb_storage::disk::data_dir::DataDir;
 use tempfile::TempDir;
@@ -14,6 +12,8 @@ use super::*;
 use crate::membership::bootstrap::admission;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::bootstrap::policy::assign_ids;
+use crate::messages::join::{JoinRequest, JoinResponse};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::message;
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::socket::stream::PeerWriter;

@@ -9,15 +9,15 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
 use hearthdb_state::types::member::Member;
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
 
 use crate::membership::application::Application;
 use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL, warn_periodically};
 use crate::membership::join::discovery;
+use crate::messages::join::{JoinRequest, JoinResponse, ReservationV1};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::client::is_same_cluster;
 use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;

@@ -12,9 +12,9 @@
 use std::collections::BTreeSet;
 
 use futures_util::future::join_all;
-use hearthdb_state::types::join_message::JoinRequest;
 use hearthdb_state::types::member::Member;
 
+use crate::messages::join::JoinRequest;
 use crate::transport::handshake::message::{Channel, HandshakeV1};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::rpc::message::{

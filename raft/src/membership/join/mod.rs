@@ -25,16 +25,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
-use hearthdb_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
-use hearthdb_state::types::member_change::cluster_feature_level;
-use hearthdb_state::types::member_change_error::ChangeError;
+use hearthdb_state::types::member::{
+    Member, MemberRole, UNNAMED_MEMBER_PREFIX, cluster_feature_level,
+};
 use hearthdb_state::types::raft::Membership;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use crate::membership::plan::{Members, MembershipView};
 use crate::membership::reconfiguration::{BACKGROUND_CHANGE_TIMEOUT, MembershipManager};
+use crate::messages::join::{JoinRequest, JoinResponse, ReservationV1};
+use crate::messages::member_change_error::ChangeError;
 
 /// Time for which a member must be unreachable before a node at another address may replace it
 /// under the same name. It exceeds a typical pause of a process or virtual machine.

@@ -10,13 +10,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearthdb_state::command::level::LEVEL_LATEST;
-use hearthdb_state::types::member::{Member, MemberRole};
-use hearthdb_state::types::member_change::{
-    Change, ChangeRequest, MemberSummary, cluster_feature_level, quorum,
-};
-use hearthdb_state::types::member_change_error::{ChangeError, Risk};
+use hearthdb_state::types::member::{Member, MemberRole, cluster_feature_level};
 use hearthdb_state::types::raft::{LogId, Membership};
 
+use crate::messages::member_change::{Change, ChangeRequest, MemberSummary, quorum};
+use crate::messages::member_change_error::{ChangeError, Risk};
 use crate::transport::handshake::registry::NodeAddresses;
 
 /// Maximum number of members, including learners and reserved members.

@@ -25,7 +25,7 @@ fn request(change: Change) -> ChangeRequest {
     ChangeRequest {
         change,
         accepted: None,
-        mode: hearthdb_state::types::member_change::ChangeMode::Apply,
+        mode: crate::messages::member_change::ChangeMode::Apply,
     }
 }
 

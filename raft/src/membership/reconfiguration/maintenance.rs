@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::types::member::MemberRole;
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::raft::Membership;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
@@ -16,6 +15,7 @@ use crate::consensus::state_machine::latest_membership;
 use crate::membership::autopilot::Autopilot;
 use crate::membership::plan::{AddressConflict, Members, MembershipView};
 use crate::membership::reconfiguration::{BACKGROUND_CHANGE_TIMEOUT, MembershipManager};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::message::Channel;
 
 /// Interval at which the leader checks for automatic membership changes.

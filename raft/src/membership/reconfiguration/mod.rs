@@ -13,8 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::types::member::{Member, MemberRole};
-use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::raft::{Membership, TypeConfig};
 use hearthdb_storage::disk::data_dir::ADDED_MEMBER_ID_MIN;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -26,6 +24,8 @@ use tokio::time::Instant;
 use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::{Raft, committed_membership, latest_membership};
 use crate::membership::plan::{ChangePlan, Members, MembershipView};
+use crate::messages::member_change::{Change, ChangeMode, ChangeOutcome, ChangeRequest};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::registry::NodeAddresses;
 use crate::transport::peers::Peers;
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::raft::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
@@ -11,6 +10,7 @@ use tokio::time::Instant;
 
 use crate::membership::plan::MembershipView;
 use crate::membership::reconfiguration::MembershipManager;
+use crate::messages::member_change_error::ChangeError;
 
 impl MembershipManager {
     /// Transfers leadership to another voter, preferring `to`, and returns the new leader's ID.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hearthdb_state::command::level::LEVEL_LATEST;
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::raft::TypeConfig;
 use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
@@ -15,6 +14,7 @@ use tokio::time::Instant;
 use crate::consensus::state_machine::committed_membership;
 use crate::membership::plan::{Members, MembershipView};
 use crate::membership::reconfiguration::{MembershipManager, RETRY_DELAY};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::registry::NodeAddresses;
 
 /// Time that a running member has to restart at the address that was announced for it.

@@ -3,8 +3,8 @@
 
 use std::io::{self, Write};
 
-use hearthdb_state::fs;
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::fs;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_storage::disk::data_dir::BACKUP_DOWNLOAD_FILE;
 
 use crate::store::RaftStore;

@@ -10,8 +10,8 @@ use hearthdb_state::mvcc::key_history::{KeyChange, key_history};
 use hearthdb_state::mvcc::transactions::ChangeScan;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::wall_clock::WallClock;
-use hearthdb_state::types::member_change::quorum;
 
+use crate::messages::member_change::quorum;
 use crate::store::RaftStore;
 use crate::store::api::read::check_revision;
 use crate::store::errors::ReadError;

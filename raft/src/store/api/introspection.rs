@@ -2,13 +2,13 @@
 
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::types::id_codec::LogIdV1;
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::StoredMembership;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
 
 use crate::consensus::state_machine::{committed_membership, latest_membership};
+use crate::messages::join::{JoinRequest, JoinResponse};
 use crate::store::RaftStore;
 
 /// A node's current internal state. A log index is 0 if there is no such entry.

@@ -3,6 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
+use hearthdb_io::storage_error::is_corruption;
 use hearthdb_state::command::op::Txn;
 use hearthdb_state::command::query::RangeQuery;
 use hearthdb_state::command::reply::Reply;
@@ -11,7 +12,6 @@ use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::state::txn_budget::TxnBudget;
-use hearthdb_state::storage_error::is_corruption;
 
 use crate::store::RaftStore;
 use crate::store::errors::ReadError;

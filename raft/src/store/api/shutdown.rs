@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 

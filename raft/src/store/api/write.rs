@@ -8,7 +8,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hearthdb_state::codec::CodecError;
+use hearthdb_io::codec::CodecError;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::op::Op;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::data_dir::{BOOT_CLOCK_FILE, CLOCK_FILE};
 use openraft::async_runtime::WatchReceiver;

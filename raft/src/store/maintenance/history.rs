@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::background::{Priority, run_with_priority};
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::deletion_summary::DeletionSummaryV1;
-use hearthdb_state::sys::is_disk_full_error;
-use hearthdb_state::threads::background::{Priority, run_with_priority};
-use hearthdb_state::threads::blocking::blocking;
 use hearthdb_state::value_log::Segment;
 use hearthdb_state::value_log::collection::Rewrite;
 use hearthdb_state::watch::Watches;

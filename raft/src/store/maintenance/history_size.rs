@@ -28,12 +28,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
+use hearthdb_io::sys::free_disk_bytes;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::{History, deletion_log_bytes};
-use hearthdb_state::sys::free_disk_bytes;
-use hearthdb_state::threads::blocking::blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::consensus::capacity::ClusterCapacity;

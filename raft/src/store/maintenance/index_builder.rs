@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::index::{Backfill, IndexStep};
@@ -12,7 +13,6 @@ use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::indexes::backfill::RowBatch;
 use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
 use hearthdb_state::state::indexes::{Index, Phase};
-use hearthdb_state::threads::blocking::blocking;
 use hearthdb_state::value_log::ValueDirectory;
 use tokio::time::{Instant, sleep, timeout};
 

@@ -12,11 +12,11 @@ use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::wall_clock::{TOLERANCE_MS, WallClock};
 use hearthdb_state::types::member::Member;
-use hearthdb_state::types::member_change::quorum;
 use openraft::async_runtime::WatchReceiver;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::state_machine::StateHandle;
+use crate::messages::member_change::quorum;
 use crate::store::leader_router::LeaderRouter;
 
 /// The topic on which a member reports its offset.

@@ -5,8 +5,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::spare::SpareFiles;

@@ -15,12 +15,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
+use hearthdb_io::storage_error::{corruption, with_message};
 use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::mvcc::changes::verify_changes;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::storage_error::{corruption, with_message};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::value_log::segment::OpenFile;
 use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::spare::SpareFiles;

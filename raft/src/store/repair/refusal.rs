@@ -13,14 +13,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::corruption;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::corruption;
 use hearthdb_storage::disk::data_dir::REFUSAL_FILE;
 use hearthdb_storage::disk::marker;
 use tokio::sync::watch;
 
-use crate::store::errors::run_blocking;
-use crate::store::errors::{OpenError, to_open_error};
+use crate::store::errors::{OpenError, run_blocking, to_open_error};
 use crate::transport::handshake::registry::{PeerRegistry, Refusal};
 
 const REGRESSION_MAGIC: &[u8; 8] = b"HEARTHL\x01";

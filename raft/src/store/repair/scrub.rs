@@ -4,9 +4,9 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::mvcc::changes::verify_changes;
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::value_log::Segment;
 use hearthdb_state::value_log::segment::OpenFile;
 use tokio::sync::Notify;

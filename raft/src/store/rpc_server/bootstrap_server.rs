@@ -4,12 +4,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::codec;
-use hearthdb_state::threads::blocking::blocking;
-use hearthdb_state::types::join_message::JoinResponse;
+use hearthdb_io::codec;
+use hearthdb_io::threads::blocking::blocking;
 use tokio::time::Instant;
 
 use crate::membership::join::client::OTHER_CLUSTER;
+use crate::messages::join::JoinResponse;
 use crate::store::rpc_server::RpcServer;
 use crate::transport::frame::{self, invalid_data};
 use crate::transport::handshake::message::{Channel, HANDSHAKE_TIMEOUT, HandshakeV1};

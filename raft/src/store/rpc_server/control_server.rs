@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::TypeConfig;
 use openraft::raft::VoteRequest;

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::Identity;

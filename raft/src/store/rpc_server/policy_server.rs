@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use tokio::time::{sleep, timeout};
 
 use crate::policy_follower::LEADER_TIMEOUT;

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::StreamExt;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use tokio::sync::mpsc;
 
 use crate::store::rpc_server::RpcServer;

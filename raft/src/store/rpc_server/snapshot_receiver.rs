@@ -15,10 +15,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::sys::is_disk_full_error;
-use hearthdb_state::threads::blocking::blocking;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
 use hearthdb_state::value_log::ValueRef;

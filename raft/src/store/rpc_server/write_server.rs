@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use hearthdb_io::codec;
 use hearthdb_monitoring::traces::TraceContext;
-use hearthdb_state::codec;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::types::write_outcome::ProposeResult;

@@ -21,11 +21,11 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hearthdb_state::codec;
-use hearthdb_state::fs::{self, remove_if_exists};
+use hearthdb_io::codec;
+use hearthdb_io::fs::{self, remove_if_exists};
+use hearthdb_io::storage_error::is_corruption;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::state::contents::View;
-use hearthdb_state::storage_error::is_corruption;
-use hearthdb_state::threads::blocking::blocking;
 use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;
 use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
 use hearthdb_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
@@ -36,8 +36,7 @@ use prometheus::{IntCounter, Registry};
 use tokio::time::Instant;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::store::errors::OpenError;
-use crate::store::errors::run_blocking;
+use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::StoreOptions;
 use crate::store::repair::history::{verify_history, verify_values};
 use crate::store::snapshot_stream::{next_body, receive_checkpoint, request_checkpoint};

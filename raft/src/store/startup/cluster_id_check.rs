@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use hearthdb_state::types::member::{Member, MemberRole};
-use hearthdb_state::types::member_change::quorum;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity, LOG_DIR};
 use hearthdb_storage::log::LogStore;
 
+use crate::messages::member_change::quorum;
 use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::StoreOptions;
 use crate::store::repair::refusal;

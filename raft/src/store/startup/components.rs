@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use hearthdb_state::threads::blocking::BlockingPool;
+use hearthdb_io::threads::blocking::BlockingPool;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearthdb_io::fs;
 use hearthdb_state::command::level::LEVEL_LATEST;
-use hearthdb_state::fs;
-use hearthdb_state::types::join_message::JoinRequest;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity, LOG_DIR};
 use hearthdb_storage::disk::space::DiskMonitor;
@@ -16,6 +15,7 @@ use parking_lot::Mutex;
 use crate::membership::bootstrap::policy::{BootstrapError, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::client::JoinClient;
+use crate::messages::join::JoinRequest;
 use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::StoreOptions;
 use crate::store::repair::refusal;

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use hearthdb_io::storage_error::is_corruption;
 use hearthdb_state::state::contents::View;
-use hearthdb_state::storage_error::is_corruption;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::{

@@ -6,9 +6,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hearthdb_state::fs::remove_if_exists;
+use hearthdb_io::fs::remove_if_exists;
+use hearthdb_io::storage_error::{corrupt_file, corruption, is_corruption, with_message};
 use hearthdb_state::state::contents::{State, View};
-use hearthdb_state::storage_error::{corrupt_file, corruption, is_corruption, with_message};
 use hearthdb_state::types::raft::{LogId, StoredMembership};
 use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
 use hearthdb_storage::disk::data_dir::{DataDir, DataDirError, LOG_DIR, STATE_COPY_DIR, STATE_DIR};
@@ -18,8 +18,7 @@ use hearthdb_storage::log::{LogOptions, LogStore};
 use prometheus::Registry;
 
 use crate::consensus::state_machine::metrics::StateMetrics;
-use crate::store::errors::OpenError;
-use crate::store::errors::run_blocking;
+use crate::store::errors::{OpenError, run_blocking};
 
 /// Size of the value cache for a state that is only inspected.
 pub(crate) const INSPECTION_CACHE_BYTES: u64 = 1 << 20;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearthdb_state::codec;
+use hearthdb_io::codec;
+use hearthdb_io::threads::blocking::BlockingPool;
 use hearthdb_state::state::memory::history_allowance_bytes;
-use hearthdb_state::threads::blocking::BlockingPool;
 use hearthdb_state::value_log::replicas::ReplicaCall;
 use hearthdb_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
 use hearthdb_storage::spare::SpareFiles;

@@ -34,10 +34,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hearthdb_io::threads::coalesce::Coalescer;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::command::reply::Reply;
-use hearthdb_state::threads::coalesce::Coalescer;
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::write_outcome::ProposeError;
 use hearthdb_storage::hash_check::StateDigest;

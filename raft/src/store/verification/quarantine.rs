@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::quarantine;
 use hearthdb_storage::quarantine::Divergence;

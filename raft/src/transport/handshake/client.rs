@@ -5,7 +5,7 @@ use std::future::Future;
 use std::io;
 use std::time::Duration;
 
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout};
 

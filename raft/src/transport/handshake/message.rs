@@ -14,7 +14,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use hearthdb_state::codec::MIGRATION_ADVICE;
+use hearthdb_io::codec::MIGRATION_ADVICE;
 use hearthdb_state::command::level::{LEVEL_LATEST, UPGRADE_ADVICE};
 use hearthdb_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
@@ -327,7 +327,7 @@ pub(crate) enum AdmissionV1 {
 
 #[cfg(test)]
 mod tests {
-    use hearthdb_state::codec;
+    use hearthdb_io::codec;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::FuturesUnordered;
+use hearthdb_io::codec;
 use hearthdb_monitoring::log_throttle::LogThrottle;
-use hearthdb_state::codec;
 
 use crate::transport::frame;
 use crate::transport::frame::{ForeignProtocol, FrameReader, READ_TIMEOUT};

@@ -19,7 +19,7 @@ use std::sync::OnceLock;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{TryStreamExt, stream};
-use hearthdb_state::codec;
+use hearthdb_io::codec;
 
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid_data};

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use hearthdb_state::sys;
+use hearthdb_io::sys;
 use socket2::{SockRef, TcpKeepalive};
 
 use crate::transport::socket::tcp::TcpStream;

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use hearthdb_io::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
 
 /// The role that permits everything. It need not be defined.

@@ -9,9 +9,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearthdb_io::codec::CodecError;
 use parking_lot::Mutex;
 
-use crate::codec::CodecError;
 use crate::command::{CLOCK_RANGE, Command, DecodedCommand, QUOTA_RANGE};
 
 const LENGTH_BYTES: usize = size_of::<u32>();

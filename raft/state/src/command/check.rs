@@ -7,13 +7,13 @@
 use std::fmt::Display;
 use std::num::NonZeroU64;
 
+use hearthdb_io::codec::{self, CodecError, RECORD_BYTES_MAX};
 use hearthdb_model::index::{IndexDefinition, TERM_BYTES_MAX};
 use hearthdb_model::limits::{
     CONTENT_TYPE_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, TTL_MS_MAX,
     VALUE_BYTES_MAX,
 };
 
-use crate::codec::{self, CodecError, RECORD_BYTES_MAX};
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};

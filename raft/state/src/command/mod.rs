@@ -39,9 +39,9 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use hearthdb_io::codec::{self, CodecError};
 use xxhash_rust::xxh3::xxh3_128;
 
-use crate::codec::{self, CodecError};
 use crate::command::context::WriteContext;
 use crate::command::key::KeyRange;
 use crate::command::op::{Idempotency, IdempotencyKey, Op};

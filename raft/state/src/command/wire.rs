@@ -363,7 +363,7 @@ mod tests {
             let decoded = Command::from_bytes(bytes.clone()).unwrap().decode();
             let op = decoded.unwrap().op;
             let op = OpV1::from(&op);
-            let encoded = crate::codec::encode("command", &op).unwrap();
+            let encoded = hearthdb_io::codec::encode("command", &op).unwrap();
             assert!(bytes.ends_with(&encoded), "{name} does not round-trip");
             samples += &serde_json::to_string(&op).unwrap();
         }

@@ -2,7 +2,8 @@
 
 use std::io;
 
-use crate::codec;
+use hearthdb_io::codec;
+
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
 use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::event::{Change, Event, EventId};

@@ -12,8 +12,9 @@
 use std::io;
 
 use bytes::Bytes;
+use hearthdb_io::codec;
+use hearthdb_io::storage_error::is_corruption;
 
-use crate::codec;
 use crate::command::key::Key;
 use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor, to_event};
 use crate::mvcc::range::local_record;
@@ -21,7 +22,6 @@ use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::{ChangeV1, OutcomeV1, PreviousV1, Removal};
 use crate::state::record::{Record, RecordV1, ValueV1};
-use crate::storage_error::is_corruption;
 use crate::value_log::ValueLog;
 use crate::value_log::replicas::ReplicaRequestV1;
 

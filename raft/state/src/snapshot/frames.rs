@@ -3,8 +3,8 @@
 
 use std::io::{self, Read, Write};
 
-use crate::codec::RECORD_BYTES_MAX;
-use crate::storage_error::corruption;
+use hearthdb_io::codec::RECORD_BYTES_MAX;
+use hearthdb_io::storage_error::corruption;
 
 /// Writes one frame and returns its checksum.
 pub fn write(out: &mut impl Write, body: &[u8]) -> io::Result<u32> {

@@ -13,9 +13,9 @@ use std::io::{self, Read, Write};
 use std::num::NonZeroU64;
 use std::ops::Bound;
 
+use hearthdb_io::codec;
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::command::key::KeyRange;
 use crate::command::reply::Reply;
 use crate::snapshot::frames;

@@ -4,6 +4,8 @@
 use std::io;
 use std::sync::Arc;
 
+use hearthdb_io::storage_error::corruption;
+
 use crate::command::key::Key;
 use crate::snapshot::items::{ItemV2, MetaV3};
 use crate::state::ages::AgeList;
@@ -12,7 +14,6 @@ use crate::state::history::History;
 use crate::state::index_trees::IndexTrees;
 use crate::state::record::Record;
 use crate::state::{hash, memory};
-use crate::storage_error::corruption;
 use crate::types::raft::StoredMembership;
 
 /// A partially restored state.

@@ -19,7 +19,7 @@ use crate::state::once::OnceUsage;
 use crate::state::policy::Policy;
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, inline_bytes_max};
 use crate::state::usage::SessionIndex;
-use crate::types::member_change::cluster_feature_level;
+use crate::types::member::cluster_feature_level;
 use crate::types::raft::{LogId, SnapshotMeta, StoredMembership};
 use crate::value_log::timeline::Timeline;
 

@@ -11,9 +11,9 @@
 use std::io;
 
 use bytes::Bytes;
+use hearthdb_io::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, CodecError};
 use crate::command::key::KeyRange;
 #[cfg(test)]
 use crate::command::op::Op;

@@ -11,10 +11,11 @@ use std::borrow::Cow;
 use std::io;
 use std::ops::Bound;
 
+use hearthdb_io::codec;
+use hearthdb_io::storage_error::corruption;
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::command::key::{Key, KeyRange};
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
 use crate::state::indexes::writes::IndexedRows;
@@ -22,7 +23,6 @@ use crate::state::memory;
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
 use crate::state::terms::Terms;
 use crate::state::value_reads::ValueReads;
-use crate::storage_error::corruption;
 use crate::value_log::deletions::DeletionQuery;
 use crate::value_log::index::ChangeSummary;
 use crate::value_log::{Deletion, ValueLog, ValueRef};
@@ -35,7 +35,7 @@ const REMOVAL_OVERHEAD_BYTES: usize = 96;
 /// Size of the encoded changes at which a removal starts a new chunk. It is just below one of the
 /// allocator's size classes.
 fn chunk_bytes() -> usize {
-    if crate::simulation::has_small_sizes() { 100 } else { 60 << 10 }
+    if crate::has_small_sizes() { 100 } else { 60 << 10 }
 }
 
 /// The changes of keys after the compacted revision. Cheap to clone.

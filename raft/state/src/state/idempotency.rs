@@ -16,7 +16,8 @@
 
 use std::ops::Bound::{self, Excluded, Unbounded};
 
-use crate::codec::CodecError;
+use hearthdb_io::codec::CodecError;
+
 use crate::command::level::LEVEL_10;
 use crate::command::op::{Idempotency, IdempotencyKey, is_hex_part};
 use crate::command::reply::Reply;

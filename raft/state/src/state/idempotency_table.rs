@@ -5,10 +5,10 @@ use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Bound;
 
+use hearthdb_io::codec::{self, CodecError};
 use imbl::OrdSet;
 use triomphe::ThinArc;
 
-use crate::codec::{self, CodecError};
 use crate::command::reply::Reply;
 use crate::state::usage::ResourceUsage;
 

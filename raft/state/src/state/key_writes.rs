@@ -2,6 +2,8 @@
 
 use std::num::NonZeroU64;
 
+use hearthdb_io::threads::blocking::in_place;
+
 use crate::command::index::ROW_INDEXES_MAX;
 use crate::command::key::Key;
 use crate::command::once_key::is_once_key;
@@ -11,7 +13,6 @@ use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
 use crate::state::memory;
 use crate::state::record::{ContentType, Metadata, Record};
-use crate::threads::blocking::in_place;
 
 impl State {
     /// Sets a key and returns whether it was created.

@@ -3,8 +3,8 @@
 use std::io;
 
 use bytes::Bytes;
+use hearthdb_io::codec;
 
-use crate::codec;
 use crate::state::record::PinnedRecord;
 use crate::value_log::ValueLog;
 use crate::value_log::replicas::ReplicaRequestV1;

@@ -7,6 +7,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use hearthdb_io::storage_error::{corruption, with_message};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use triomphe::ThinArc;
@@ -16,7 +17,6 @@ use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
 use crate::state::hash::splitmix64;
 use crate::state::leb128;
 use crate::state::terms::{self, IndexId, Terms};
-use crate::storage_error::{corruption, with_message};
 use crate::value_log::builder::ValueImporter;
 use crate::value_log::replicas::ReplicaRequestV1;
 use crate::value_log::segment::OpenFile;

@@ -65,3 +65,56 @@ impl PartialOrd for VoteV1 {
         Vote::from(*self).partial_cmp(&Vote::from(*other))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hearthdb_io::codec::{decode, decode_v2, encode, encode_v2};
+
+    use super::*;
+
+    /// These bytes are frozen, so that data written by version 1 stays readable.
+    #[test]
+    fn golden_bytes() {
+        let log_id = LogIdV1 { term: 3, index: 258 };
+        assert_eq!(
+            encode("log id", &log_id).unwrap(),
+            [1, 3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
+        );
+
+        let vote = VoteV1 { term: 2, node_id: 1, committed: true };
+        assert_eq!(
+            encode("vote", &vote).unwrap(),
+            [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]
+        );
+
+        let compact = encode_v2("log id", &log_id).unwrap();
+        assert_eq!(compact, [2, 3, 251, 2, 1]);
+        assert_eq!(decode_v2::<LogIdV1>("log id", &compact).unwrap(), log_id);
+    }
+
+    #[test]
+    fn rejects_unknown_and_malformed_records() {
+        let cases: [(&[u8], &str); 4] = [
+            (&[], "log id: empty record"),
+            (&[9, 0], "log id: format 9 is not supported (expected 1)"),
+            (&[1, 0], "log id: io error: unexpected end of file"),
+            (&[1; 18], "log id: Slice had bytes remaining"),
+        ];
+        for (bytes, message) in cases {
+            let error = decode::<LogIdV1>("log id", bytes).unwrap_err().to_string();
+            assert!(error.starts_with(message), "{error}");
+        }
+        let cases: [(&[u8], &str); 6] = [
+            (&[], "log id: empty record"),
+            (&[0], "log id: format 0 is not supported (expected 2)"),
+            (&[3, 0], "log id: format 3 is not supported (expected 2); a newer Hearth"),
+            (&[1, 3, 2], "log id: format 1 is not supported (expected 2); an older Hearth"),
+            (&[2, 3], "log id: io error: unexpected end of file"),
+            (&[2, 3, 2, 2], "log id: Slice had bytes remaining"),
+        ];
+        for (bytes, message) in cases {
+            let error = decode_v2::<LogIdV1>("log id", bytes).unwrap_err().to_string();
+            assert!(error.starts_with(message), "{error}");
+        }
+    }
+}

@@ -79,3 +79,8 @@ impl fmt::Display for Member {
         write!(f, "{} ({})", self.name, self.peer)
     }
 }
+
+/// Returns the cluster's feature level, which is the minimum over all members.
+pub fn cluster_feature_level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
+    members.map(|member| member.level).min().unwrap_or(LEVEL_7)
+}

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearthdb_io::codec::{self, CodecError};
 use serde::{Deserialize, Serialize};
 
-use crate::codec::{self, CodecError};
 use crate::command::level::LEVEL_LATEST;
 use crate::types::id_codec::LogIdV1;
 use crate::types::member::{Member, MemberRole};

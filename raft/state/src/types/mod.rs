@@ -1,10 +1,7 @@
 //! Types that all layers share: members, openraft's type configuration, and their stable encodings.
 
 pub mod id_codec;
-pub mod join_message;
 pub mod member;
-pub mod member_change;
-pub mod member_change_error;
 pub mod membership_codec;
 pub mod payload_codec;
 pub mod raft;

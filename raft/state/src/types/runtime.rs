@@ -5,10 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use hearthdb_io::simulation;
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 use rand::rngs::StdRng;
-
-use crate::simulation;
 
 /// The Tokio runtime with a random number generator that a simulation can seed.
 #[derive(Debug)]

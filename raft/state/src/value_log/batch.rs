@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hearthdb_io::sys::{read_ahead, try_read_at};
 
-use crate::sys::{read_ahead, try_read_at};
 use crate::value_log::file::SCAN_READS_MIN;
 use crate::value_log::{Segment, ValueFile, ValueRef};
 
@@ -23,7 +23,7 @@ pub(crate) fn read_batch<'a>(
     may_block: bool,
 ) {
     // The page cache would make a simulation nondeterministic.
-    if crate::simulation::is_active() && !may_block {
+    if hearthdb_io::simulation::is_active() && !may_block {
         return;
     }
     let located = values.filter_map(|(segment, value, slot)| {

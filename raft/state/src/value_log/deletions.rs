@@ -11,10 +11,10 @@ use std::io;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use hearthdb_io::codec;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec;
 use crate::command::key::KeyRange;
 use crate::value_log::{Deletion, ValueFile};
 

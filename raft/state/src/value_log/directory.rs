@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use hearthdb_io::fs::{self, remove_if_exists};
+use hearthdb_io::sys::free_disk_bytes;
+use hearthdb_io::threads::blocking::BlockingPool;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
-use crate::fs::{self, remove_if_exists};
-use crate::sys::free_disk_bytes;
-use crate::threads::blocking::BlockingPool;
 use crate::value_log::replicas::Replicas;
 
 const FILE_PREFIX: &str = "values-";

@@ -58,7 +58,7 @@ impl ValueLog {
     /// Evicts the oldest finished segments, until the lists of the others take at most `bytes_max`.
     /// Returns the last revision of any evicted segment, or 0. The caller frees the tombstones.
     pub(crate) fn evict(&self, bytes_max: u64) -> u64 {
-        let bytes_max = if crate::simulation::has_small_sizes() { 1 << 10 } else { bytes_max };
+        let bytes_max = if crate::has_small_sizes() { 1 << 10 } else { bytes_max };
         let mut bytes = 0;
         let newest_first = self.segments.iter().rev();
         let kept = newest_first.take_while(|segment| {

@@ -18,14 +18,13 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fmt, io};
 
+use hearthdb_io::storage_error::{corrupt_file, is_descriptor_shortage, with_path};
+use hearthdb_io::sys::{is_disk_full_error, write_behind};
+use hearthdb_io::{codec, fs};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
-use crate::codec;
-use crate::fs;
-use crate::storage_error::{corrupt_file, is_descriptor_shortage, with_path};
-use crate::sys::{is_disk_full_error, write_behind};
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::index::SegmentIndex;
 

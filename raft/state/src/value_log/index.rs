@@ -4,15 +4,15 @@
 
 use std::ops::Range;
 
+use hearthdb_io::codec;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::codec;
 use crate::command::key::Key;
 
 /// Maximum distance between marks, in bytes. A seek scans at most this far.
 fn mark_interval_bytes() -> u64 {
-    if crate::simulation::has_small_sizes() { 4 << 10 } else { 64 << 10 }
+    if crate::has_small_sizes() { 4 << 10 } else { 64 << 10 }
 }
 
 /// Maximum distance between marks, in milliseconds. This is the precision of reads by time, which

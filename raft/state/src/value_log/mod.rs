@@ -64,7 +64,7 @@ pub use crate::value_log::segment::Segment;
 
 /// Size at which a segment is sealed. It is the unit of garbage collection.
 fn segment_bytes() -> u64 {
-    if crate::simulation::has_small_sizes() { 64 << 10 } else { 64 << 20 }
+    if crate::has_small_sizes() { 64 << 10 } else { 64 << 20 }
 }
 
 /// The value log as of one revision. Cheap to clone. A clone keeps the files that it needs.

@@ -2,10 +2,10 @@
 
 use std::io;
 
+use hearthdb_io::codec::{self, FRAME_HEADER_BYTES};
+use hearthdb_io::storage_error::corruption;
 use serde::Deserialize;
 
-use crate::codec::{self, FRAME_HEADER_BYTES};
-use crate::storage_error::corruption;
 use crate::value_log::ValueLog;
 use crate::value_log::segment::OpenFile;
 

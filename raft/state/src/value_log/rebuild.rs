@@ -9,7 +9,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::storage_error::is_corruption;
+use hearthdb_io::storage_error::is_corruption;
+
 use crate::value_log::builder::SegmentBuilder;
 use crate::value_log::segment::OpenFile;
 use crate::value_log::{Segment, ValueDirectory, ValueFileV1, ValueLog, ValueRef};

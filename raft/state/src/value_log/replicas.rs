@@ -62,7 +62,7 @@ impl Replicas {
 
     /// Like [`Replicas::fetch`], for a thread that may block.
     pub(crate) fn fetch_blocking(&self, request: ReplicaRequestV1) -> io::Result<Bytes> {
-        if crate::simulation::is_active() {
+        if hearthdb_io::simulation::is_active() {
             return Err(io::Error::other("a simulation has no thread that may block"));
         }
         let (sender, response) = oneshot::channel();

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use hearthdb_io::storage_error::corruption;
 use parking_lot::RwLock;
 
 use crate::command::key::KeyRange;
-use crate::storage_error::corruption;
 use crate::value_log::deletions::DeletionQuery;
 use crate::value_log::directory::ValueDirectory;
 use crate::value_log::eviction::ListSummary;
@@ -23,7 +23,7 @@ use crate::value_log::index::{
 
 /// Size of the blocks in which appended bytes are buffered and written.
 pub(super) fn block_bytes() -> usize {
-    if crate::simulation::has_small_sizes() { 8 << 10 } else { 1 << 20 }
+    if crate::has_small_sizes() { 8 << 10 } else { 1 << 20 }
 }
 
 /// A segment. The state machine appends to it until it is sealed, a writer moves its bytes from

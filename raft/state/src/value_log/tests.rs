@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 use std::{fmt, fs};
 
 use bytes::Bytes;
+use hearthdb_io::codec;
+use hearthdb_io::storage_error::is_corruption;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::codec;
 use crate::command::key::KeyRange;
 use crate::command::op::Op;
 use crate::mvcc::changes::{ChangeReader, recreate_lists};
@@ -18,7 +19,6 @@ use crate::mvcc::range::{RangeRequest, read_page};
 use crate::state::contents::State;
 use crate::state::event::{Change, Event, EventId};
 use crate::state::history::History;
-use crate::storage_error::is_corruption;
 use crate::testing::disk::{CACHE_BYTES, Disk, descriptors, has_suspect_file, overwrite, plan};
 use crate::testing::fixtures::{
     apply_next, apply_when, dump_state, plain, put, state_after, value_of,

@@ -4,10 +4,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::blocking::blocking;
 use tokio::task::JoinHandle;
 
-use crate::sys::is_disk_full_error;
-use crate::threads::blocking::blocking;
 use crate::value_log::{Segment, ValueDirectory, ValueLog};
 
 /// Maximum number of bytes that are only in memory before applying waits for the disk.

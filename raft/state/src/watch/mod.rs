@@ -31,6 +31,7 @@ use std::io;
 use std::sync::Arc;
 use std::task::Waker;
 
+use hearthdb_io::threads::blocking::BlockingPool;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
@@ -40,19 +41,18 @@ use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::contents::State;
 use crate::state::event::{Event, EventId};
 use crate::state::history::Changes;
-use crate::threads::blocking::BlockingPool;
 use crate::value_log::ValueLog;
 use crate::watch::read_watch::ReadWatches;
 
 /// Maximum number of watchers woken before yielding. Those of one batch and connection share a
 /// write.
 fn wake_batch_size() -> usize {
-    if crate::simulation::has_small_sizes() { 64 } else { 1024 }
+    if crate::has_small_sizes() { 64 } else { 1024 }
 }
 
 /// Maximum number of events in memory. With two inline values each, they take about 10 MiB.
 fn recent_events_max() -> usize {
-    if crate::simulation::has_small_sizes() { 64 } else { 8192 }
+    if crate::has_small_sizes() { 64 } else { 8192 }
 }
 
 /// Maximum number of events scanned per lock acquisition, which takes about 20 µs.

@@ -6,11 +6,11 @@
 use std::io;
 use std::sync::Arc;
 
+use hearthdb_io::threads::blocking::blocking;
 use tokio::sync::oneshot;
 
 use crate::mvcc::changes::{ChangeReader, EventBatch, EventCursor};
 use crate::mvcc::replica::read_events;
-use crate::threads::blocking::blocking;
 use crate::watch::{ScanRequest, WatchRegistry, Watches};
 
 /// One scan in this many starts at the watcher that has waited longest, so that none starves.

@@ -5,6 +5,7 @@ use std::io::{self, Read, Write};
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearthdb_io::threads::throttle::{Activity, Throttle, ThrottleControl};
 use hearthdb_state::mvcc::values::read_stored_values;
 use hearthdb_state::snapshot::items::{
     self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
@@ -13,7 +14,6 @@ use hearthdb_state::snapshot::restore::StateBuilder;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
-use hearthdb_state::threads::throttle::{Activity, Throttle, ThrottleControl};
 
 /// Size of the chunks in which items are written. Throttling applies after each chunk.
 const CHUNK_BYTES: usize = 256 << 10;

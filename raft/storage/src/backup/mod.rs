@@ -23,6 +23,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearthdb_io::storage_error::{corruption, is_malformed};
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::Activity;
 use hearthdb_model::backup::{
     BackupHeader, CHECKSUM_LINE_BYTES, FORMAT_LATEST, MAGIC, NEWER_BACKUP_ADVICE, checksum_line,
     format_for_level,
@@ -31,9 +34,6 @@ use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::INDEX_PREFIX;
 use hearthdb_state::state::record::Record;
-use hearthdb_state::storage_error::{corruption, is_malformed};
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::Activity;
 use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::value_log::builder::ValueImporter;
 use xxhash_rust::xxh3::Xxh3;

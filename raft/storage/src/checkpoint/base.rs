@@ -35,13 +35,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearthdb_state::codec;
-use hearthdb_state::fs;
+use hearthdb_io::storage_error::{corrupt_file, is_corruption, with_path};
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
+use hearthdb_io::{codec, fs};
 use hearthdb_state::snapshot::items::{ItemKindV1, ItemSink, ItemV2};
-use hearthdb_state::storage_error::{corrupt_file, is_corruption, with_path};
-use hearthdb_state::sys::is_disk_full_error;
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use serde::Deserialize;
 use sled::IVec;
 
@@ -444,7 +443,7 @@ fn open_sled(path: &Path) -> io::Result<sled::Db> {
     static HAS_OPENED: AtomicBool = AtomicBool::new(false);
     // Each attempt creates a hash map, which changes the seeds of this thread's later maps and tokio
     // runtimes. The number of attempts depends on real time, so a simulation uses another thread.
-    let opened = if HAS_OPENED.load(Ordering::Relaxed) && !hearthdb_state::simulation::is_active() {
+    let opened = if HAS_OPENED.load(Ordering::Relaxed) && !hearthdb_io::simulation::is_active() {
         retry_while_locked(open)
     } else {
         background::with_low_priority(|| retry_while_locked(open))

@@ -4,11 +4,11 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use hearthdb_io::storage_error::corruption;
+use hearthdb_io::threads::throttle::ThrottleControl;
 use hearthdb_state::snapshot::items;
 use hearthdb_state::snapshot::items::{ItemKindV1, ItemSink, ItemV2, Position};
 use hearthdb_state::state::contents::State;
-use hearthdb_state::storage_error::corruption;
-use hearthdb_state::threads::throttle::ThrottleControl;
 
 use crate::checkpoint::base;
 use crate::checkpoint::base::BaseWriter;
@@ -20,7 +20,7 @@ use crate::disk::files::RemoveOnDrop;
 const BASE_COUNT_MIN: u64 = 8;
 /// Smaller bases are not worth a directory, and larger ones take too long to compact.
 fn base_bytes_min() -> u64 {
-    if cfg!(test) || hearthdb_state::simulation::is_active() { 16 << 10 } else { 1 << 20 }
+    if cfg!(test) || hearthdb_io::simulation::is_active() { 16 << 10 } else { 1 << 20 }
 }
 
 const BASE_BYTES_MAX: u64 = 64 << 20;

@@ -7,7 +7,7 @@
 use std::io;
 use std::sync::Arc;
 
-use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_io::sys::is_disk_full_error;
 use hearthdb_state::value_log::ValueFile;
 use parking_lot::MutexGuard;
 

@@ -26,14 +26,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use hearthdb_io::simulation;
+use hearthdb_io::sys::is_disk_full_error;
 use hearthdb_state::command::key::Key;
-use hearthdb_state::simulation;
 use hearthdb_state::snapshot::items;
 use hearthdb_state::snapshot::items::ItemKindV1;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::history::History;
 use hearthdb_state::state::index_trees::IndexTrees;
-use hearthdb_state::sys::is_disk_full_error;
 
 use crate::checkpoint::base_builder::{BaseBuilder, target_base_bytes};
 use crate::checkpoint::live_files::LiveFiles;

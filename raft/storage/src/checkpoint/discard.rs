@@ -23,10 +23,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::with_path;
 use hearthdb_state::snapshot::items;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::storage_error::with_path;
 
 use crate::checkpoint::Checkpoints;
 use crate::checkpoint::live_files::LiveFiles;

@@ -22,10 +22,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::corruption;
+use hearthdb_io::sys::{free_disk_bytes, is_disk_full_error};
 use hearthdb_state::state::contents::View;
-use hearthdb_state::storage_error::corruption;
-use hearthdb_state::sys::{free_disk_bytes, is_disk_full_error};
 use hearthdb_state::value_log::{ValueFileV1, ValueLog};
 use xxhash_rust::xxh3::Xxh3;
 

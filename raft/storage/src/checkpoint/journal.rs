@@ -9,11 +9,11 @@ use std::fs::File;
 use std::io::{self, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::corrupt_file;
+use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::snapshot::items::{ItemReader, ItemSink, ItemV2, ItemWriter, StreamKind};
-use hearthdb_state::storage_error::corrupt_file;
-use hearthdb_state::threads::throttle::{Throttle, ThrottleControl};
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::checkpoint::manifest::JournalV1;

@@ -11,10 +11,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
 use std::{io, thread};
 
+use hearthdb_io::storage_error::{is_corruption, with_path};
 use hearthdb_state::snapshot::restore::{RestoredRange, StateBuilder};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
-use hearthdb_state::storage_error::{is_corruption, with_path};
 use hearthdb_state::value_log::{Deletion, ValueDirectory, ValueFileV1, ValueLog};
 
 use crate::checkpoint::manifest::{self, BaseV1, ManifestV3};

@@ -8,11 +8,11 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use hearthdb_state::codec::{self, MIGRATION_ADVICE};
-use hearthdb_state::fs;
+use hearthdb_io::codec::{self, MIGRATION_ADVICE};
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, with_path};
 use hearthdb_state::snapshot::frames;
 use hearthdb_state::snapshot::items::{self, ItemKindV1, MetaV3, Position};
-use hearthdb_state::storage_error::{corruption, with_path};
 use hearthdb_state::value_log::ValueFileV1;
 use serde::{Deserialize, Serialize};
 

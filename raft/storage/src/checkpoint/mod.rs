@@ -69,11 +69,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, UNIX_EPOCH};
 
 use arc_swap::ArcSwap;
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::threads::background;
+use hearthdb_io::threads::throttle::ThrottleControl;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::dirty_set::DirtySet;
-use hearthdb_state::threads::background;
-use hearthdb_state::threads::throttle::ThrottleControl;
 use hearthdb_state::types::raft::LogId;
 use hearthdb_state::value_log::{ValueDirectory, ValueFile, parse_file_number};
 use parking_lot::Mutex;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::threads::throttle::ThrottleControl;
 use hearthdb_state::state::contents::{State, View};
-use hearthdb_state::threads::throttle::ThrottleControl;
 use hearthdb_state::value_log::{self, ValueDirectory, ValueLog};
 use parking_lot::Mutex;
 use prometheus::{Histogram, IntGauge};

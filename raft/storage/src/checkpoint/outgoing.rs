@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, is_malformed, with_path};
-use hearthdb_state::sys::is_media_error;
-use hearthdb_state::threads::background;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, is_malformed, with_path};
+use hearthdb_io::sys::is_media_error;
+use hearthdb_io::threads::background;
 use hearthdb_state::types::raft::SnapshotMeta;
 use hearthdb_state::value_log::ValueFile;
 

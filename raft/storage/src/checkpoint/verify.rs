@@ -7,9 +7,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{is_corruption, newer_version, with_path};
-use hearthdb_state::sys::is_media_error;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{is_corruption, newer_version, with_path};
+use hearthdb_io::sys::is_media_error;
 use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::types::raft::StoredMembership;
 use hearthdb_state::value_log::directory::{file_name, parse_file_number};

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::background::{self, Priority};
 use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::record::Record;
-use hearthdb_state::sys::is_disk_full_error;
-use hearthdb_state::threads::background::{self, Priority};
 use hearthdb_state::value_log::{ValueFile, ValueLog};
 
 use crate::checkpoint::base_builder::StagedBases;

@@ -4,8 +4,8 @@ use std::io;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use hearthdb_state::fs::{self, remove_if_exists};
-use hearthdb_state::storage_error::corrupt_file;
+use hearthdb_io::fs::{self, remove_if_exists};
+use hearthdb_io::storage_error::corrupt_file;
 use xxhash_rust::xxh3::Xxh3;
 
 pub(crate) const MANIFEST_MISMATCH: &str = "the size or checksum does not match the manifest";

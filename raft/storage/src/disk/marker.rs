@@ -8,8 +8,8 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corrupt_file, with_path};
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corrupt_file, with_path};
 
 use crate::disk::files::sync_directory;
 
@@ -67,7 +67,7 @@ fn parse<const N: usize>(bytes: &[u8], magic: &[u8; 8]) -> Option<[u64; N]> {
 mod tests {
     use std::fs;
 
-    use hearthdb_state::storage_error::is_corruption;
+    use hearthdb_io::storage_error::is_corruption;
     use tempfile::TempDir;
 
     use super::*;

@@ -8,8 +8,8 @@ use std::io::ErrorKind::{NotADirectory, NotFound};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use hearthdb_state::fs;
-use hearthdb_state::sys::is_media_error;
+use hearthdb_io::fs;
+use hearthdb_io::sys::is_media_error;
 
 use crate::checkpoint::verify::{manifest_paths, named_cluster};
 use crate::disk::data_dir::{

@@ -17,9 +17,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hearthdb_state::fs;
-use hearthdb_state::sys::{free_disk_bytes, is_disk_full_error};
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::fs;
+use hearthdb_io::sys::{free_disk_bytes, is_disk_full_error};
+use hearthdb_io::threads::blocking::blocking;
 
 /// Size of the ballast, which covers the most that a startup writes: the log marker, the first
 /// votes and two sled segments.

@@ -20,9 +20,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use hearthdb_io::fs::{self, remove_if_exists};
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::level::LEVEL_OLDEST_ON_DISK;
-use hearthdb_state::fs::{self, remove_if_exists};
-use hearthdb_state::threads::blocking::blocking;
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,

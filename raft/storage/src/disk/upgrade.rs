@@ -16,9 +16,9 @@ use std::io;
 use std::io::ErrorKind::{InvalidData, NotADirectory, NotFound};
 use std::path::Path;
 
+use hearthdb_io::storage_error::{is_newer_version, with_path};
+use hearthdb_io::sys::is_media_error;
 use hearthdb_state::command::level::{LEVEL_OLDEST, LEVEL_OLDEST_ON_DISK};
-use hearthdb_state::storage_error::{is_newer_version, with_path};
-use hearthdb_state::sys::is_media_error;
 use hearthdb_state::types::member::Member;
 
 use crate::checkpoint::verify;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 use std::os::unix::fs::FileExt;
 
-use hearthdb_state::storage_error::corruption;
+use hearthdb_io::storage_error::corruption;
 use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::types::payload_codec::payload_size_bytes;
 use hearthdb_state::types::raft::{Entry, Payload};

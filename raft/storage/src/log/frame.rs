@@ -26,7 +26,7 @@
 
 use std::io;
 
-use hearthdb_state::codec::FORMAT_V1;
+use hearthdb_io::codec::FORMAT_V1;
 
 /// Size of an atomic disk write, in bytes. Disks with 4 KiB sectors also provide this guarantee.
 pub(super) const SECTOR_BYTES: u64 = SECTOR_LEN as u64;

@@ -20,10 +20,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_state::codec;
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::with_path;
-use hearthdb_state::sys;
+use hearthdb_io::storage_error::with_path;
+use hearthdb_io::{codec, fs, sys};
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

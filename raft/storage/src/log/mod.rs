@@ -80,11 +80,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::corruption;
+use hearthdb_io::sys::boot_id;
 use hearthdb_monitoring::metrics::histogram;
 use hearthdb_state::command::batch::CommandBatch;
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::corruption;
-use hearthdb_state::sys::boot_id;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::{Entry, LogId, Payload, StoredMembership, TypeConfig, Vote};
 use openraft::OptionalSend;
@@ -127,7 +127,7 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         // A short simulation must start new segments, and read entries from disk.
-        if hearthdb_state::simulation::is_active() {
+        if hearthdb_io::simulation::is_active() {
             return Self {
                 segment_bytes: 64 << 10,
                 cache_bytes_max: 16 << 10,

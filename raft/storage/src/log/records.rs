@@ -10,8 +10,8 @@
 use std::io;
 
 use bytes::Bytes;
-use hearthdb_state::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
-use hearthdb_state::storage_error::{corruption, newer_version};
+use hearthdb_io::codec::{self, FORMAT_V1, RECORD_BYTES_MAX};
+use hearthdb_io::storage_error::{corruption, newer_version};
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::payload_codec::{payload_from_parts, payload_parts};
 use hearthdb_state::types::raft::Entry;
@@ -304,7 +304,7 @@ mod tests {
             let body = [9; ENTRY_HEADER_BYTES];
             let bytes = encoded_bytes(|frame| put_record(frame, kind, [&body, &[]]).map(drop));
             let error = read(&bytes).unwrap_err();
-            assert!(hearthdb_state::storage_error::is_newer_version(&error), "{error}");
+            assert!(hearthdb_io::storage_error::is_newer_version(&error), "{error}");
             let error = error.to_string();
             assert!(
                 error.contains(message) && error.contains("a newer Hearth wrote it"),

@@ -10,8 +10,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, is_newer_version};
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, is_newer_version};
 
 use crate::log::entries::{EntryIndex, Position};
 use crate::log::frame::{HEADER_BYTES, Header, SECTOR_BYTES, SECTOR_LEN, TAG};

@@ -14,9 +14,9 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, is_corruption};
-use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, is_corruption};
+use hearthdb_io::sys::is_disk_full_error;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::{Entry, Payload};

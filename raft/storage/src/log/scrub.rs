@@ -2,9 +2,9 @@
 
 use std::io;
 
-use hearthdb_state::fs::remove_if_exists;
-use hearthdb_state::storage_error::{corruption, is_corruption};
-use hearthdb_state::sys::is_media_error;
+use hearthdb_io::fs::remove_if_exists;
+use hearthdb_io::storage_error::{corruption, is_corruption};
+use hearthdb_io::sys::is_media_error;
 use hearthdb_state::types::raft::Entry;
 
 use crate::log::segment::{self, Segment};

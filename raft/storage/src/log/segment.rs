@@ -18,9 +18,9 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, newer_version, with_message, with_path};
-use hearthdb_state::sys::is_disk_full_error;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, newer_version, with_message, with_path};
+use hearthdb_io::sys::is_disk_full_error;
 
 use crate::disk::files::sync_directory;
 

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hearthdb_state::storage_error::corrupt_file;
+use hearthdb_io::storage_error::corrupt_file;
 
 use crate::disk::marker;
 use crate::log::entries::Position;

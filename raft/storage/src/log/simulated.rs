@@ -9,16 +9,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::fs;
-use hearthdb_state::simulation::random_below;
+use hearthdb_io::fs;
+use hearthdb_io::simulation::random_below;
 
-use crate::log::LogStore;
 use crate::log::frame::SECTOR_LEN;
 use crate::log::metadata::LogMetadataV1;
-use crate::log::segment;
 use crate::log::shared::SharedLog;
 use crate::log::state::WriteGroup;
 use crate::log::writer::{Writer, WriterExitGuard};
+use crate::log::{LogStore, segment};
 
 /// Interval at which the writer polls for work.
 const TICK: Duration = Duration::from_millis(1);

@@ -7,9 +7,9 @@ use std::sync::{Arc, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use hearthdb_state::fs;
-use hearthdb_state::sys::is_disk_full_error;
-use hearthdb_state::threads::yielding::yield_to_others;
+use hearthdb_io::fs;
+use hearthdb_io::sys::is_disk_full_error;
+use hearthdb_io::threads::yielding::yield_to_others;
 
 use crate::disk::files::sync_directory;
 use crate::disk::space::Ballast;
@@ -41,7 +41,7 @@ pub(super) struct Writer {
 impl Writer {
     /// Starts the writer and returns its thread. In a simulation, it runs as a task instead.
     pub(super) fn spawn(self, shared: Arc<SharedLog>) -> io::Result<Option<JoinHandle<()>>> {
-        if hearthdb_state::simulation::is_active() {
+        if hearthdb_io::simulation::is_active() {
             tokio::spawn(self.run_simulated(shared));
             return Ok(None);
         }
@@ -216,7 +216,7 @@ impl Writer {
         write_exact(&self.segment.file, &group.frame.bytes, group.frame.offset)?;
         self.segment.end = end;
         // Simulations model power loss themselves, so skip the real sync.
-        if hearthdb_state::simulation::is_active() {
+        if hearthdb_io::simulation::is_active() {
             return Ok(());
         }
         self.segment.file.sync_data()

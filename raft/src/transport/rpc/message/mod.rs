@@ -10,13 +10,13 @@ mod report;
 
 use bytes::Bytes;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse};
-use hearthdb_state::types::member_change::{ChangeOutcome, ChangeRequest};
-use hearthdb_state::types::member_change_error::ChangeError;
 use hearthdb_state::types::membership_codec::StoredMembershipV2;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::cluster_clock::ClockV1;
+use crate::messages::join::{JoinRequest, JoinResponse};
+use crate::messages::member_change::{ChangeOutcome, ChangeRequest};
+use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::message::PROTOCOL_VERSION_MIN;
 
 pub(crate) use crate::transport::rpc::message::bootstrap::{

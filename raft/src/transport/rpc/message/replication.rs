@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::Bytes;
-use hearthdb_state::codec::CodecError;
+use hearthdb_io::codec::CodecError;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::membership_codec::StoredMembershipV2;
 use hearthdb_state::types::payload_codec::{payload_from_parts, payload_parts};

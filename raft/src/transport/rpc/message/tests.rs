@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 
 use bytes::Bytes;
-use hearthdb_state::codec;
-use hearthdb_state::codec::CodecError;
+use hearthdb_io::codec;
+use hearthdb_io::codec::CodecError;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::batch::CommandBatch;
 use hearthdb_state::command::index::IndexViolation;
@@ -14,10 +14,7 @@ use hearthdb_state::command::query::{KeyValue, RangeResult};
 use hearthdb_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
 };
-use hearthdb_state::types::join_message::{JoinRequest, JoinResponse, ReservationV1};
 use hearthdb_state::types::member::{Member, MemberRole};
-use hearthdb_state::types::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
-use hearthdb_state::types::member_change_error::{ChangeError, Risk};
 use hearthdb_state::types::membership_codec::MemberAddressV1;
 use hearthdb_state::types::raft::{Entry, LogId, Membership, TypeConfig, Vote};
 use openraft::EntryPayload;
@@ -26,6 +23,9 @@ use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 
 use super::*;
+use crate::messages::join::{JoinRequest, JoinResponse, ReservationV1};
+use crate::messages::member_change::{Change, ChangeMode, ChangeOutcome, MemberSummary};
+use crate::messages::member_change_error::{ChangeError, Risk};
 use crate::testing::golden;
 use crate::testing::seed::seed;
 use crate::transport::handshake::message::{

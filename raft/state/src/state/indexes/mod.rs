@@ -16,11 +16,11 @@ pub(super) mod writes;
 
 use std::sync::Arc;
 
+use hearthdb_io::codec;
 use hearthdb_model::index::IndexDefinition;
 pub use hearthdb_model::keys::INDEX_PREFIX;
 use serde::{Deserialize, Serialize};
 
-use crate::codec;
 use crate::command::index::{
     INDEXES_MAX, IndexStep, IndexViolation, ROW_INDEXES_MAX, STEP_ROWS_MAX,
 };
@@ -222,7 +222,7 @@ impl State {
 }
 
 fn step_rows_max() -> usize {
-    if crate::simulation::has_small_sizes() { 3 } else { STEP_ROWS_MAX }
+    if crate::has_small_sizes() { 3 } else { STEP_ROWS_MAX }
 }
 
 /// Returns whether `key` can be a row of a table. Positions are text, so other keys are not indexed.

@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearthdb_io::codec::{decode_v2, encode_v2};
 
-use crate::codec::{decode_v2, encode_v2};
 use crate::command::Command;
 use crate::command::context::WriteContext;
 use crate::command::key::Key;

@@ -1,8 +1,9 @@
 //! Transactions on values that are only in the value log.
 
+use hearthdb_io::storage_error::is_corruption;
+
 use super::*;
 use crate::command::reply::TxnResult;
-use crate::storage_error::is_corruption;
 use crate::testing::disk::{Disk, has_suspect_file, overwrite};
 
 /// Returns a transaction that sets `equal` if `k` has `value`, and `different` otherwise.

@@ -40,7 +40,7 @@ fn write_base(path: &Path, put_items: impl Fn(&mut dyn FnMut(ItemV2<'_>))) -> f6
     let throttle_control = ThrottleControl::default();
     throttle_control.disable();
     let mut writer = BaseWriter::create(path.to_owned(), &throttle_control).unwrap();
-    let encode = |item: &ItemV2<'_>| hearthdb_state::codec::encode_v2("item", item).unwrap();
+    let encode = |item: &ItemV2<'_>| hearthdb_io::codec::encode_v2("item", item).unwrap();
     let mut written = Vec::new();
     put_items(&mut |item| {
         writer.put(&item).unwrap();

@@ -16,7 +16,7 @@ use crate::testing::seed::seed;
 /// several of them.
 fn use_small_sizes() {
     if cfg!(debug_assertions) {
-        hearthdb_state::simulation::start(seed());
+        hearthdb_io::simulation::start(seed());
     }
 }
 

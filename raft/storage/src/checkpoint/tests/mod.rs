@@ -6,10 +6,10 @@ mod snapshots;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use hearthdb_io::storage_error::is_corruption;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::snapshot::items::ItemKindV1;
 use hearthdb_state::state::record::Record;
-use hearthdb_state::storage_error::is_corruption;
 use hearthdb_state::value_log::ValueFileV1;
 use hearthdb_state::value_log::collection::Rewrite;
 use rand::rngs::StdRng;
@@ -354,7 +354,7 @@ fn refuses_older_manifest_untouched() {
     write(&journal::path(dir.path(), 1), b"HEARTHJ\x03");
     let before = read_files(dir.path());
     let error = open(dir.path()).err().unwrap().to_string();
-    assert!(error.contains(hearthdb_state::codec::MIGRATION_ADVICE), "{error}");
+    assert!(error.contains(hearthdb_io::codec::MIGRATION_ADVICE), "{error}");
     assert_eq!(read_files(dir.path()), before);
 }
 

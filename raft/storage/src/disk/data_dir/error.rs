@@ -3,9 +3,9 @@
 use std::io;
 use std::path::Path;
 
-use hearthdb_state::codec::MIGRATION_ADVICE;
+use hearthdb_io::codec::MIGRATION_ADVICE;
+use hearthdb_io::storage_error::is_newer_version;
 use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
-use hearthdb_state::storage_error::is_newer_version;
 
 /// The reason why a data directory cannot be used. Every message is a single line that includes the
 /// remedy.

@@ -3,10 +3,10 @@
 use std::io;
 use std::path::Path;
 
-use hearthdb_state::codec::CodecError;
+use hearthdb_io::codec::CodecError;
+use hearthdb_io::fs;
+use hearthdb_io::storage_error::{corruption, is_corruption, with_path};
 use hearthdb_state::command::level::{LEVEL_7, LEVEL_LATEST};
-use hearthdb_state::fs;
-use hearthdb_state::storage_error::{corruption, is_corruption, with_path};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::StoredMembership;
 use serde::{Deserialize, Serialize};

@@ -33,8 +33,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearthdb_state::fs::{self, PinnedDir};
-use hearthdb_state::threads::blocking::blocking;
+use hearthdb_io::fs::{self, PinnedDir};
+use hearthdb_io::threads::blocking::blocking;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use hearthdb_state::fs;
+use hearthdb_io::fs;
 
 use crate::disk::data_dir::error::DataDirError;
 use crate::disk::data_dir::identity::{Identity, read_identity};

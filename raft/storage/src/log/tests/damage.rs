@@ -1,7 +1,7 @@
 //! Tests that recovery discards torn writes, and that it reports corrupt or missing data without
 //! modifying any file.
 
-use hearthdb_state::storage_error::is_corruption;
+use hearthdb_io::storage_error::is_corruption;
 
 use super::*;
 

@@ -9,15 +9,15 @@
 use std::io::{self, BufWriter, Write};
 
 use bincode::Options;
+use hearthdb_model::level::LEVEL_LATEST;
 use serde::{Deserialize, Serialize};
 
-use crate::command::level::LEVEL_LATEST;
 use crate::storage_error::newer_version;
 
 /// Layout version 1, with fixed-length integers.
 pub const FORMAT_V1: u8 = 1;
 /// Layout version 2, with variable-length integers. Used for checkpoints.
-pub(crate) const FORMAT_V2: u8 = 2;
+pub const FORMAT_V2: u8 = 2;
 
 /// Maximum size of a log entry, peer frame or stored row.
 ///
@@ -231,7 +231,7 @@ pub fn append_frame<T: Serialize>(
 ///
 /// # Errors
 /// Fails if the body exceeds 4 GiB, and returns the errors of `write`.
-pub(crate) fn write_frame<T: Serialize>(
+pub fn write_frame<T: Serialize>(
     record: &T,
     mut write: impl FnMut(&[u8]) -> io::Result<()>,
 ) -> io::Result<()> {
@@ -301,56 +301,4 @@ fn frame_checksum(body: &[u8], address: u64) -> [u8; 4] {
     let mut checksum = crc32fast::Hasher::new_with_initial(u32::from_le_bytes([a, b, c, d]));
     checksum.update(body);
     checksum.finalize().to_le_bytes()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::types::id_codec::{LogIdV1, VoteV1};
-
-    /// These bytes are frozen, so that data written by version 1 stays readable.
-    #[test]
-    fn golden_bytes() {
-        let log_id = LogIdV1 { term: 3, index: 258 };
-        assert_eq!(
-            encode("log id", &log_id).unwrap(),
-            [1, 3, 0, 0, 0, 0, 0, 0, 0, 2, 1, 0, 0, 0, 0, 0, 0]
-        );
-
-        let vote = VoteV1 { term: 2, node_id: 1, committed: true };
-        assert_eq!(
-            encode("vote", &vote).unwrap(),
-            [1, 2, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 1]
-        );
-
-        let compact = encode_v2("log id", &log_id).unwrap();
-        assert_eq!(compact, [2, 3, 251, 2, 1]);
-        assert_eq!(decode_v2::<LogIdV1>("log id", &compact).unwrap(), log_id);
-    }
-
-    #[test]
-    fn rejects_unknown_and_malformed_records() {
-        let cases: [(&[u8], &str); 4] = [
-            (&[], "log id: empty record"),
-            (&[9, 0], "log id: format 9 is not supported (expected 1)"),
-            (&[1, 0], "log id: io error: unexpected end of file"),
-            (&[1; 18], "log id: Slice had bytes remaining"),
-        ];
-        for (bytes, message) in cases {
-            let error = decode::<LogIdV1>("log id", bytes).unwrap_err().to_string();
-            assert!(error.starts_with(message), "{error}");
-        }
-        let cases: [(&[u8], &str); 6] = [
-            (&[], "log id: empty record"),
-            (&[0], "log id: format 0 is not supported (expected 2)"),
-            (&[3, 0], "log id: format 3 is not supported (expected 2); a newer Hearth"),
-            (&[1, 3, 2], "log id: format 1 is not supported (expected 2); an older Hearth"),
-            (&[2, 3], "log id: io error: unexpected end of file"),
-            (&[2, 3, 2, 2], "log id: Slice had bytes remaining"),
-        ];
-        for (bytes, message) in cases {
-            let error = decode_v2::<LogIdV1>("log id", bytes).unwrap_err().to_string();
-            assert!(error.starts_with(message), "{error}");
-        }
-    }
 }

@@ -46,13 +46,6 @@ pub fn random_below(bound: u64) -> u64 {
 }
 
 /// Returns a new generator, which is seeded in a simulation.
-pub(crate) fn fork_rng() -> StdRng {
+pub fn fork_rng() -> StdRng {
     StdRng::seed_from_u64(with_rng(Rng::next_u64).unwrap_or_else(rand::random))
-}
-
-/// Returns whether sizes are small, so that a short test crosses the boundaries of files and
-/// buffers.
-#[inline]
-pub(crate) fn has_small_sizes() -> bool {
-    cfg!(test) || is_active()
 }

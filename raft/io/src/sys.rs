@@ -27,7 +27,7 @@ pub fn free_disk_bytes(path: &Path) -> io::Result<u64> {
 /// Fills `buffer` from `offset` on if the data is in the page cache, and otherwise returns false.
 /// It always does so on macOS, and on file systems without `RWF_NOWAIT`, such as FUSE.
 #[cfg_attr(target_os = "macos", allow(unused_variables, reason = "macOS has no such call"))]
-pub(crate) fn try_read_at(file: &File, buffer: &mut [u8], offset: u64) -> bool {
+pub fn try_read_at(file: &File, buffer: &mut [u8], offset: u64) -> bool {
     #[cfg(target_os = "linux")]
     {
         let (bytes, flags) = (buffer.len(), rustix::io::ReadWriteFlags::NOWAIT);
@@ -39,7 +39,7 @@ pub(crate) fn try_read_at(file: &File, buffer: &mut [u8], offset: u64) -> bool {
 
 /// Starts reading `bytes` of `file` into the page cache. This is only a hint, which macOS ignores.
 #[cfg_attr(target_os = "macos", allow(unused_variables, reason = "macOS has no such call"))]
-pub(crate) fn read_ahead(file: &File, offset: u64, bytes: u64) {
+pub fn read_ahead(file: &File, offset: u64, bytes: u64) {
     #[cfg(target_os = "linux")]
     if let Err(error) =
         rustix::fs::fadvise(file, offset, bytes.try_into().ok(), rustix::fs::Advice::WillNeed)
@@ -51,7 +51,7 @@ pub(crate) fn read_ahead(file: &File, offset: u64, bytes: u64) {
 /// Starts writing the dirty pages of `file` to disk, and frees those that are already written. This
 /// is only a hint: it makes nothing durable, and leaves write errors for the next sync to report.
 #[cfg(target_os = "linux")]
-pub(crate) fn write_behind(file: &File) {
+pub fn write_behind(file: &File) {
     if let Err(error) = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed) {
         tracing::debug!(%error, "failed to start writeback");
     }
@@ -59,7 +59,7 @@ pub(crate) fn write_behind(file: &File) {
 
 /// Does nothing, because macOS has no such call.
 #[cfg(target_os = "macos")]
-pub(crate) fn write_behind(_: &File) {}
+pub fn write_behind(_: &File) {}
 
 /// Returns the monotonic time since boot, including the time spent suspended.
 pub fn time_since_boot() -> Duration {

@@ -1,10 +1,10 @@
 //! Messages between a joining node and the leader. See `hearthdb_raft::membership::join`.
 
+use hearthdb_state::types::member::MemberRole;
+use hearthdb_state::types::membership_codec::MemberAddressV1;
 use serde::{Deserialize, Serialize};
 
-use crate::types::member::MemberRole;
-use crate::types::member_change_error::ChangeError;
-use crate::types::membership_codec::MemberAddressV1;
+use crate::messages::member_change_error::ChangeError;
 
 /// A request to join the cluster. Like all peer messages, its encoding is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

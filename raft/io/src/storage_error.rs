@@ -80,7 +80,7 @@ pub fn is_newer_version(error: &io::Error) -> bool {
 }
 
 /// Returns whether the process or the system has no free file descriptor.
-pub(crate) fn is_descriptor_shortage(error: &io::Error) -> bool {
+pub fn is_descriptor_shortage(error: &io::Error) -> bool {
     matches!(StorageError::of(error).errno, Some(Errno::MFILE | Errno::NFILE))
 }
 

@@ -2,11 +2,10 @@
 
 use std::fmt;
 
+use hearthdb_state::types::member::MemberRole;
 use serde::{Deserialize, Serialize};
 
-use crate::command::level::LEVEL_7;
-use crate::types::member::{Member, MemberRole};
-use crate::types::member_change_error::Risk;
+use crate::messages::member_change_error::Risk;
 
 /// A requested membership change. Members are identified by name or by ID.
 ///
@@ -127,9 +126,4 @@ impl fmt::Display for Change {
             Self::Upgrade => f.write_str("upgrade"),
         }
     }
-}
-
-/// Returns the cluster's feature level, which is the minimum over all members.
-pub fn cluster_feature_level<'a>(members: impl Iterator<Item = &'a Member>) -> u16 {
-    members.map(|member| member.level).min().unwrap_or(LEVEL_7)
 }
