@@ -68,63 +68,6 @@ mod transport;
 
 pub use clock::anchor::DOWNTIME_MAX;
 pub use clock::shift::ClockShift;
-pub use hearthdb_io::threads::yielding::yield_to_others;
-pub use hearthdb_model::backup::BackupHeader;
-pub use hearthdb_state::command::accounts::{
-    ACCOUNT_NAME_BYTES_MAX, Accounts, Permission, ROOT_ROLE, User,
-};
-pub use hearthdb_state::command::context::{FENCES_MAX, Fence, WriteContext, principal_share};
-pub use hearthdb_state::command::index::IndexViolation;
-pub use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
-pub use hearthdb_state::command::nesting::TXN_DEPTH_MAX;
-pub use hearthdb_state::command::once_key::{UserHash, once_key, user_of};
-pub use hearthdb_state::command::op::{
-    AGE_YEARS_MAX, AddOptions, Attachment, CACHED_READ_BYTES_MAX, Condition, EXPIRE_KEYS_MAX,
-    Expiry, IMPORT_KEYS_MAX, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX,
-    LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, Op, PREFIX_KEYS_MAX, Precondition, Predicate,
-    SESSION_KEYS_MAX, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, SESSIONS_MAX,
-    TXN_OPS_MAX, TXN_READ_BYTES_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, is_valid_session_id,
-};
-pub use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant, Principal, Submitter};
-pub use hearthdb_state::command::query::{
-    Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, RangeResult, SortKey,
-};
-pub use hearthdb_state::command::reply::{
-    Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult, TxnValue,
-};
-pub use hearthdb_state::mvcc::key_history::{KeyChange, KeyOutcome};
-pub use hearthdb_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
-pub use hearthdb_state::mvcc::transactions::{
-    ChangeOutline, ChangeScan, Effect, REVERT_KEY, Transaction,
-};
-pub use hearthdb_state::state::ages::AgeList;
-pub use hearthdb_state::state::auth::StoredToken;
-pub use hearthdb_state::state::contents::{State, View};
-pub use hearthdb_state::state::event::{Change, Event, EventId};
-pub use hearthdb_state::state::history::Removal;
-pub use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
-pub use hearthdb_state::state::key_index::{KeyIndex, KeyIter};
-pub use hearthdb_state::state::locks::{
-    LockEntry, LockRequest, lock_entry_key, lock_name_of_key, lock_prefix,
-};
-pub use hearthdb_state::state::once::OnceInFlight;
-pub use hearthdb_state::state::policy::{Action, Binding, Policy};
-pub use hearthdb_state::state::record::{
-    ContentType, INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record,
-};
-pub use hearthdb_state::state::sessions::Session;
-pub use hearthdb_state::types::member::{Member, MemberRole, UNNAMED_MEMBER_PREFIX};
-pub use hearthdb_state::types::write_outcome::CommittedWrite;
-pub use hearthdb_state::value_log::directory::open_value_files_max;
-pub use hearthdb_state::watch::read_watch::ReadWatch;
-pub use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
-pub use hearthdb_storage::backup::{Backup, BackupError, BackupReader};
-pub use hearthdb_storage::disk::access::{check_writable, restrict_to_owner};
-pub use hearthdb_storage::disk::data_dir::{
-    DataDirError, Identity, confirm_cluster, request_bootstrap, stored_name, wait_for_data_dir,
-};
-pub use hearthdb_storage::log::lost_entries::LostEntries;
-pub use hearthdb_storage::quarantine::Divergence;
 pub use membership::application::Application;
 pub use membership::bootstrap::policy::{BootstrapError, BootstrapPolicy};
 pub use membership::cluster_id::ClusterOrigin;

@@ -12,12 +12,14 @@ use hearthdb_etcd_api::proto::{
     RevokePermissionRequest, RevokeRoleRequest, RoleRequest, RolesResponse, UserAddRequest,
     UserOptions, UsersResponse,
 };
-use hearthdb_raft::{
-    Accounts, Action, KeyRange, Op, Permission, Policy, Principal, ROOT_ROLE, Rejection, Reply,
-    User,
-};
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::security::passwords::{COST_MAX, is_valid_hash};
+use hearthdb_state::command::accounts::{Accounts, Permission, ROOT_ROLE, User};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::principal::Principal;
+use hearthdb_state::command::reply::{Rejection, Reply};
+use hearthdb_state::state::policy::{Action, Policy};
 use tonic::Code;
 
 use crate::call::Call;

@@ -2,12 +2,12 @@
 
 use axum::http::{HeaderMap, HeaderName, header};
 use hearthdb_etcd_api::proto::{AuthenticateRequest, AuthenticateResponse};
-use hearthdb_raft::Action;
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::request::access::authentication::{Claimant, Secret};
 use hearthdb_server::request::access::authorization::Authorization;
 use hearthdb_server::request::denials::NO_CREDENTIALS;
 use hearthdb_server::request::record::RequestRecord;
+use hearthdb_state::state::policy::Action;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};

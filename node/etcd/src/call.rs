@@ -9,10 +9,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearthdb_etcd_api::proto::ResponseHeader;
-use hearthdb_raft::{
-    Action, CommittedWrite, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, Principal, Submitter, View,
-    WriteContext,
-};
 use hearthdb_server::limits::STREAM_WINDOW_BYTES;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::body::BODY_COPIES;
@@ -21,6 +17,13 @@ use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::record::RequestRecord;
 use hearthdb_server::security::certificates::ClientCertificate;
 use hearthdb_server::transactions::scheduler::Scheduler;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{LARGE_TXN_READ_BYTES_MAX, Op};
+use hearthdb_state::command::principal::{Principal, Submitter};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tonic::Code;

@@ -16,10 +16,15 @@ use hearthdb_etcd_api::proto::{
     Operand, ProclaimRequest, PutRequest, RangeRequest, RequestOp, ResignRequest, TxnRequest,
     TxnRequestOp, TxnResponse, TxnResponseOp, UnlockRequest,
 };
-use hearthdb_raft::{
-    Action, Change, Key, KeyRange, Op, PinnedRecord, Precondition, RangeQuery, SortKey, View,
-    WatchError, WatchOutcome, Watcher,
-};
+use hearthdb_raft::WatchError;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Op, Precondition};
+use hearthdb_state::command::query::{RangeQuery, SortKey};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::event::Change;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 use tokio::sync::oneshot;
 use tonic::Code;
 

@@ -3,7 +3,9 @@
 use bytes::Bytes;
 use hearthdb_etcd_api::{Code, proto};
 use hearthdb_model::limits::KEY_BYTES_MAX;
-use hearthdb_raft::{INTERNAL_KEY_PREFIX, Key, KeyRange, KeyValue, Record};
+use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key, KeyRange};
+use hearthdb_state::command::query::KeyValue;
+use hearthdb_state::state::record::Record;
 
 use crate::error::{Error, EtcdError};
 

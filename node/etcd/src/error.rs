@@ -225,7 +225,7 @@ impl From<DecodeError> for Error {
 mod tests {
     use std::time::Duration;
 
-    use hearthdb_raft::Rejection;
+    use hearthdb_state::command::reply::Rejection;
 
     use super::*;
 

@@ -11,12 +11,14 @@ use hearthdb_etcd_api::proto::{
     LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus,
     LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
-use hearthdb_raft::{
-    Action, Key, KeyRange, Op, Reply, SESSION_TTL_MS_MAX, Session, SessionError, State,
-    is_valid_session_id,
-};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Op, SESSION_TTL_MS_MAX, is_valid_session_id};
+use hearthdb_state::command::reply::{Reply, SessionError};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::sessions::Session;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};

@@ -41,6 +41,6 @@ mod watch;
 
 // The protocol's crate checks these before it decodes a request, and does not depend on the store.
 const _: () = {
-    assert!(hearthdb_etcd_api::TXN_DEPTH_MAX == hearthdb_raft::TXN_DEPTH_MAX);
-    assert!(hearthdb_etcd_api::TXN_TOTAL_OPS_MAX == hearthdb_raft::TXN_TOTAL_OPS_MAX);
+    assert!(hearthdb_etcd_api::TXN_DEPTH_MAX == hearthdb_state::command::nesting::TXN_DEPTH_MAX);
+    assert!(hearthdb_etcd_api::TXN_TOTAL_OPS_MAX == hearthdb_state::command::op::TXN_TOTAL_OPS_MAX);
 };

@@ -10,13 +10,11 @@ use hearthdb_etcd_api::proto::{
     EmptyResponse, Member, MemberAddRequest, MemberAddResponse, MemberListRequest,
     MemberListResponse, MemberRequest, MemberUpdateRequest, MoveLeaderRequest,
 };
-use hearthdb_raft::{
-    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, MemberRole, Risk,
-    UNNAMED_MEMBER_PREFIX,
-};
+use hearthdb_raft::{ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, Risk};
 use hearthdb_server::addresses::parse_address;
 use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, NodeState};
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::types::member::{MemberRole, UNNAMED_MEMBER_PREFIX};
 use tonic::Code;
 
 use crate::call::{Call, ListenerState, MemberUrl};
@@ -177,7 +175,9 @@ async fn list_after_change(call: &Call) -> Result<MemberListResponse, Error> {
     list(call, MemberListRequest { linearizable: true }).await
 }
 
-async fn current_members(call: &Call) -> Result<Vec<(u64, hearthdb_raft::Member, bool)>, Error> {
+async fn current_members(
+    call: &Call,
+) -> Result<Vec<(u64, hearthdb_state::types::member::Member, bool)>, Error> {
     call.linearizable_view().await?;
     Ok(call.store().await?.local_members())
 }

@@ -7,7 +7,9 @@ use axum::response::Response;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearthdb_etcd_api::path;
-use hearthdb_raft::Action::{self, Administer, Discover, Lease, Probe, Public, Read, Write};
+use hearthdb_state::state::policy::Action::{
+    self, Administer, Discover, Lease, Probe, Public, Read, Write,
+};
 use tonic::Code;
 
 use crate::call::Call;

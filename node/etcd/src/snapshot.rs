@@ -12,10 +12,12 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearthdb_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearthdb_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
-use hearthdb_raft::{
-    ClusterOrigin, ForeignState, Key, Member, NewCluster, Record, RevisionPolicy, State,
-    lock_name_of_key,
-};
+use hearthdb_raft::{ClusterOrigin, ForeignState, NewCluster, RevisionPolicy};
+use hearthdb_state::command::key::Key;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::locks::lock_name_of_key;
+use hearthdb_state::state::record::Record;
+use hearthdb_state::types::member::Member;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tonic::Code;

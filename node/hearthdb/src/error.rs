@@ -5,7 +5,8 @@ use std::fmt;
 use std::sync::Arc;
 
 use axum::BoxError;
-use hearthdb_raft::{BootstrapError, DataDirError, OpenError, RecoveryError};
+use hearthdb_raft::{BootstrapError, OpenError, RecoveryError};
+use hearthdb_storage::disk::data_dir::DataDirError;
 
 /// The reason why a node did not start, or has stopped.
 ///

@@ -178,7 +178,7 @@ fn restrict_log_dir(dir: &Path, prefix: &str) -> io::Result<()> {
             return Ok(());
         }
     }
-    hearthdb_raft::restrict_to_owner(dir)
+    hearthdb_storage::disk::access::restrict_to_owner(dir)
 }
 
 /// Ignores signals that have no meaning here but terminate a process by default.

@@ -11,11 +11,13 @@ use anyhow::{Context, bail};
 #[cfg(feature = "etcd")]
 use hearthdb_etcd::snapshot::Snapshot;
 use hearthdb_raft::{
-    ClusterOrigin, DOWNTIME_MAX, Identity, Member, NewCluster, QueuePolicy, RestoreCounts,
-    RevisionPolicy, StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
+    ClusterOrigin, DOWNTIME_MAX, NewCluster, QueuePolicy, RestoreCounts, RevisionPolicy,
+    StoreOptions, SurvivingNode, SurvivingState, TokenPolicy,
 };
 use hearthdb_server::addresses::{parse_address, parse_name};
 use hearthdb_server::audit;
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::disk::data_dir::Identity;
 use tokio::runtime::Handle;
 
 use crate::backups::location::BackupLocation;
@@ -103,14 +105,15 @@ pub fn bootstrap(
 ) -> anyhow::Result<String> {
     switch_to_owner(data_dir)?;
     if *confirm {
-        let Identity { cluster_id, name, .. } = hearthdb_raft::confirm_cluster(data_dir)?;
+        let Identity { cluster_id, name, .. } =
+            hearthdb_storage::disk::data_dir::confirm_cluster(data_dir)?;
         return Ok(format!(
             "Confirmed cluster {cluster_id:032x}, to which {name} belongs. It will not stop for an \
              older one.\nIf it has stopped, start {name}, and then the other members.\n"
         ));
     }
     let is_new = !data_dir.exists();
-    hearthdb_raft::request_bootstrap(data_dir)?;
+    hearthdb_storage::disk::data_dir::request_bootstrap(data_dir)?;
     if is_new {
         writeln!(
             io::stderr(),
@@ -194,7 +197,7 @@ pub(crate) async fn restore_at_startup(
 
 /// The input of a restore.
 enum Source {
-    Backup(Box<hearthdb_raft::BackupReader>),
+    Backup(Box<hearthdb_storage::backup::BackupReader>),
     #[cfg(feature = "etcd")]
     EtcdSnapshot {
         file: std::fs::File,

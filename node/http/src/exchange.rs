@@ -12,13 +12,13 @@ use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, ETAG};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::headers::{HEARTH_CLUSTER_ID, HEARTH_REVISION};
-use hearthdb_raft::Action;
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::parameters::first_value;
 use hearthdb_server::connections::request_id::{HEARTH_REQUEST_ID, request_id};
 use hearthdb_server::request::access::authentication::Secret;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::record::{Completion, RequestRecord};
+use hearthdb_state::state::policy::Action;
 use prometheus::IntGauge;
 use tracing::Instrument;
 

@@ -2,12 +2,13 @@
 //! [`routes`](crate::routes).
 
 use axum::http::{HeaderMap, Uri};
-use hearthdb_raft::{Action, KeyRange};
 use hearthdb_server::connections::parameters::first_value;
 use hearthdb_server::request::access::authorization::Authorization;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::policy::Action;
 
 use crate::extract::path;
 use crate::extract::preconditions::parse_fences;

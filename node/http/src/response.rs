@@ -2,7 +2,8 @@
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use hearthdb_api::headers::{HEARTH_LEADER, HEARTH_REVISION};
-use hearthdb_raft::{RaftStore, Record};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::state::record::Record;
 use serde::Serialize;
 
 /// Set to `no` on streaming responses, which nginx and similar proxies would otherwise buffer.

@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use axum::http::Method;
 use bytes::Bytes;
-use hearthdb_raft::Action::{Administer, IssueToken, Lease, Monitor, Public, Read, Write};
 use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
+use hearthdb_state::state::policy::Action::{
+    Administer, IssueToken, Lease, Monitor, Public, Read, Write,
+};
 
 use crate::api::logs::rpc;
 use crate::api::{

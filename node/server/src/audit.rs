@@ -5,7 +5,8 @@
 //! contain headers, bodies or values, and a denied request is identified only by its route.
 
 use hearthdb_api::tokens::redact;
-use hearthdb_raft::{KeyRange, TxnOp};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::TxnOp;
 
 /// The log target of audit lines.
 pub const TARGET: &str = "audit";

@@ -14,7 +14,7 @@ thread_local! {
 }
 
 /// Creates a runtime with one worker thread per CPU, unless `TOKIO_WORKER_THREADS` is set. Each
-/// worker yields before it parks; see [`hearthdb_raft::yield_to_others`].
+/// worker yields before it parks; see [`hearthdb_io::threads::yielding::yield_to_others`].
 ///
 /// # Errors
 /// Fails if the threads or the epoll instance cannot be created.
@@ -24,7 +24,7 @@ pub fn new(thread_name: &str) -> io::Result<Runtime> {
         .enable_all()
         .thread_name(thread_name)
         .on_thread_start(move || WORKERS.with(|it| _ = it.get_or_init(|| Arc::clone(&workers))))
-        .on_thread_park(hearthdb_raft::yield_to_others)
+        .on_thread_park(hearthdb_io::threads::yielding::yield_to_others)
         .build()
 }
 

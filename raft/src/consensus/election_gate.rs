@@ -26,7 +26,7 @@ pub(crate) enum ElectionBlocker {
     DiscardedState,
     /// The node has given up leadership, and must not compete with a slow successor.
     Resignation,
-    /// The log [lacks entries](crate::LostEntries) that may be committed.
+    /// The log [lacks entries](hearthdb_storage::log::lost_entries::LostEntries) that may be committed.
     LostEntries,
     /// The node transfers leadership before it stops, and must not compete with a slow successor.
     Shutdown,

@@ -8,20 +8,18 @@ use futures_util::future::join_all;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::command::reply::{Reply, TxnResult};
+use hearthdb_state::mvcc::range::RangeRequest;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::types::write_outcome::CommittedWrite;
 
-use crate::RangeRequest;
-use crate::simulation::application;
 use crate::simulation::cluster::{Cluster, Name, value_of};
-use crate::simulation::faulty_clients;
 use crate::simulation::history::{
     ClientOp, CounterProgress, HistoryEntry, LINKED_COUNTERS, Lease, WriteFailure, label_of,
     labelled_value,
 };
 use crate::simulation::rng::{random_below, random_ms, with_probability};
-use crate::simulation::transactions;
 use crate::simulation::world::World;
+use crate::simulation::{application, faulty_clients, transactions};
 use crate::store::RaftStore;
 use crate::store::errors::{ReadError, WriteError};
 use crate::testing::fixtures::{txn_add, txn_of};

@@ -53,7 +53,7 @@ pub struct StoreOptions {
     /// Maximum size of the stored data in bytes.
     pub data_bytes_max: u64,
     /// Maximum memory for keys, small values, sessions and age lists, in bytes. See
-    /// [`State::memory_bytes`](crate::State::memory_bytes).
+    /// [`State::memory_bytes`](hearthdb_state::state::contents::State::memory_bytes).
     pub memory_bytes_max: u64,
     /// Minimum free disk space in bytes. Below it, writes that add data are rejected.
     pub disk_free_min: u64,

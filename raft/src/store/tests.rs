@@ -3,6 +3,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::command::level::LEVEL_LATEST;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::{LogId, Membership, StoredMembership};
 use hearthdb_storage::checkpoint;
 use hearthdb_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, read_identity};
@@ -13,9 +15,7 @@ use crate::store::test_options::test_options;
 use crate::transport::handshake::client::ConnectError;
 use crate::transport::handshake::message::Channel;
 use crate::transport::socket::tcp::TcpListener;
-use crate::{
-    ChangeMode, ChangeRequest, Member, MemberChange, RaftStore, Risk, State, StoreOptions,
-};
+use crate::{ChangeMode, ChangeRequest, MemberChange, RaftStore, Risk, StoreOptions};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -5,7 +5,9 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use hearthdb_raft::{Member, Op, OpenError, RaftStore};
+use hearthdb_raft::{OpenError, RaftStore};
+use hearthdb_state::command::op::Op;
+use hearthdb_state::types::member::Member;
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::time::timeout;

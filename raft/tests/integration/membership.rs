@@ -6,9 +6,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hearthdb_raft::{
-    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, Member, MemberChange, MemberRole, Op,
-    RaftStore, Risk, StoreOptions,
+    ChangeError, ChangeMode, ChangeOutcome, ChangeRequest, MemberChange, RaftStore, Risk,
+    StoreOptions,
 };
+use hearthdb_state::command::op::Op;
+use hearthdb_state::types::member::{Member, MemberRole};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::TcpListener;

@@ -6,9 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearthdb_raft::{
-    BackupReader, ClusterOrigin, Member, NewCluster, Op, OpenError, QueuePolicy, RaftStore,
-    StoreOptions, SurvivingNode, TokenPolicy, Txn, TxnOp, WriteError, once_key, rejoin, restore,
+    ClusterOrigin, NewCluster, OpenError, QueuePolicy, RaftStore, StoreOptions, SurvivingNode,
+    TokenPolicy, WriteError, rejoin, restore,
 };
+use hearthdb_state::command::once_key::once_key;
+use hearthdb_state::command::op::{Op, Txn, TxnOp};
+use hearthdb_state::types::member::Member;
+use hearthdb_storage::backup::BackupReader;
 use prometheus::Registry;
 use tempfile::TempDir;
 

@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use hearthdb_raft::{Member, MemberRole, MembershipOptions, RaftStore, StoreOptions};
+use hearthdb_raft::{MembershipOptions, RaftStore, StoreOptions};
+use hearthdb_state::types::member::{Member, MemberRole};
 use prometheus::Registry;
 use tokio::net::TcpListener;
 

@@ -5,10 +5,15 @@ use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
 
-use hearthdb_raft::{
-    EventId, IndexState, KeyRange, MemberRole, Op, OpenError, RaftStore, RangeRequest, Reply,
-    StoreOptions, Txn, TxnOp, WatchError, WatchOutcome, Watcher, WriteError,
-};
+use hearthdb_raft::{OpenError, RaftStore, StoreOptions, WatchError, WriteError};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{Op, Txn, TxnOp};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::event::EventId;
+use hearthdb_state::state::indexes::query::IndexState;
+use hearthdb_state::types::member::MemberRole;
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 use prometheus::Registry;
 use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
@@ -64,7 +69,10 @@ async fn data_limit_rejects_only_growth() {
     store.write(&put("a", 400)).await.unwrap();
     store.write(&put("b", 400)).await.unwrap();
     let full = store.write(&put("c", 400)).await.unwrap_err();
-    assert_eq!(full, WriteError::Rejected(hearthdb_raft::Rejection::QuotaExceeded(1000)));
+    assert_eq!(
+        full,
+        WriteError::Rejected(hearthdb_state::command::reply::Rejection::QuotaExceeded(1000))
+    );
     let smaller = store.write(&put("a", 300)).await.unwrap();
     assert_eq!(smaller.reply, Reply::Written { created: false });
     let deleted = store.write(&Op::delete("b")).await.unwrap();

@@ -7,17 +7,16 @@ use std::path::Path;
 use std::process::Command;
 
 use hearthdb_io::codec;
-use hearthdb_raft::{
-    Application, Identity, Member, Op, RaftStore, StoreOptions, SurvivingNode, confirm_cluster,
-    rejoin,
-};
+use hearthdb_raft::{Application, RaftStore, StoreOptions, SurvivingNode, rejoin};
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
+use hearthdb_state::command::op::Op;
 use hearthdb_state::snapshot::frames;
+use hearthdb_state::types::member::Member;
 use hearthdb_state::types::membership_codec::MemberV2;
 use hearthdb_state::types::raft::{Entry, LogId, Membership, Payload};
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::verify::stored_membership;
-use hearthdb_storage::disk::data_dir::{DataDir, read_identity};
+use hearthdb_storage::disk::data_dir::{DataDir, Identity, confirm_cluster, read_identity};
 use hearthdb_storage::disk::upgrade::check_level;
 use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};

@@ -17,12 +17,16 @@ use hearthdb_etcd_api::proto::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
     ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
-use hearthdb_raft::{
-    Action, ENTRY_OVERHEAD_BYTES, KeyRange, LARGE_TXN_READ_BYTES_MAX, Op, RaftStore, Rejection,
-    Reply, SessionError, Txn, TxnError, TxnReply, TxnResult,
-};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{LARGE_TXN_READ_BYTES_MAX, Op, Txn};
+use hearthdb_state::command::query::ENTRY_OVERHEAD_BYTES;
+use hearthdb_state::command::reply::{
+    Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult,
+};
+use hearthdb_state::state::policy::Action;
 
 use crate::call::Call;
 use crate::convert::entry;

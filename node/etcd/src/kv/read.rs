@@ -9,11 +9,15 @@ use hearthdb_etcd_api::Code;
 use hearthdb_etcd_api::proto::{
     KeyValue, RangeRequest, RangeResponse, RangeStreamResponse, SortOrder, SortTarget,
 };
-use hearthdb_raft::{Key, PinnedRecord, RaftStore, RangeQuery, View};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::ResultSize;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::runtime::yield_to_consensus;
+use hearthdb_state::command::key::Key;
+use hearthdb_state::command::query::RangeQuery;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::record::PinnedRecord;
 use prost::{Message, length_delimiter_len};
 
 use crate::call::Call;

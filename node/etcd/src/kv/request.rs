@@ -9,10 +9,11 @@ use hearthdb_etcd_api::proto::{
     self, Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
     SortTarget, TxnRequest, TxnRequestOp,
 };
-use hearthdb_raft::{
-    Attachment, Comparison, Condition, Key, KeyRange, Operand, Operator, Predicate, RangeQuery,
-    SortKey, Txn, TxnOp, is_valid_session_id,
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{
+    Attachment, Condition, Predicate, Txn, TxnOp, is_valid_session_id,
 };
+use hearthdb_state::command::query::{Comparison, Operand, Operator, RangeQuery, SortKey};
 
 use crate::convert::{UNBOUNDED_END, key_range, writable_key};
 use crate::error::{Error, EtcdError};

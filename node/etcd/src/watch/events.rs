@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::task::{Poll, Wake};
 
 use hearthdb_etcd_api::proto::{self, EventType, FilterType, WatchCreateRequest};
-use hearthdb_raft::{Change, Event, EventId, PinnedRecord, WatchOutcome, Watcher};
+use hearthdb_state::state::event::{Change, Event, EventId};
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 
 use crate::call::Call;
 use crate::convert::key_value;

@@ -1,6 +1,6 @@
 //! The Watch service: any number of watches on one stream.
 //!
-//! **Design.** Each watch is a [`Watcher`](hearthdb_raft::Watcher), which reads the store's history
+//! **Design.** Each watch is a [`Watcher`](hearthdb_state::watch::watcher::Watcher), which reads the store's history
 //! at the client's pace, so a stream has no queue of events. The requests, the progress timer and
 //! the watches take turns in the order in which they were woken ([`ready_queue`]). A turn produces
 //! at most one message with events, and an idle watch costs nothing.
@@ -27,8 +27,11 @@ use std::task::Poll;
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use hearthdb_etcd_api::proto::{WatchCommand, WatchCreateRequest, WatchRequest, WatchResponse};
-use hearthdb_raft::{Action, KeyRange, WatchError, WatchOutcome};
+use hearthdb_raft::WatchError;
 use hearthdb_server::request::streams::StreamPermit;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::watch::watcher::WatchOutcome;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 use tonic::Code;
 

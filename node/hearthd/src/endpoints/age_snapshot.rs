@@ -10,10 +10,11 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use hearthdb_http::extract::consistency::read_view;
-use hearthdb_raft::{AgeList, State};
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::state::ages::AgeList;
+use hearthdb_state::state::contents::State;
 use serde_json::Value;
 use tokio::sync::Semaphore;
 

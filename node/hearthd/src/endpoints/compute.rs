@@ -14,9 +14,9 @@ use hearthdb_compute::pool::{ComputeMetrics, ComputeResult};
 use hearthdb_http::endpoint::{Endpoint, erase};
 use hearthdb_http::extract::RequestHead;
 use hearthdb_http::permissions::Permission;
-use hearthdb_raft::Action;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::rejections::Limit;
+use hearthdb_state::state::policy::Action;
 use serde::Serialize;
 
 use crate::settings::ComputeSettings;

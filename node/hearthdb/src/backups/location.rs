@@ -7,14 +7,18 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context, ensure};
-use hearthdb_raft::{Backup, BackupReader};
+#[cfg(feature = "s3")]
+use hearthdb_s3::Location;
+#[cfg(feature = "s3")]
+use hearthdb_s3::Url;
 use hearthdb_s3::is_url;
 use hearthdb_s3::listing::{Entry, SUFFIX, list_directory, resolve_path};
-#[cfg(feature = "s3")]
-use hearthdb_s3::{Location, Url};
+use hearthdb_storage::backup::{Backup, BackupReader};
 
 #[cfg(feature = "s3")]
-use crate::backups::s3::{self, DownloadReader};
+use crate::backups::s3;
+#[cfg(feature = "s3")]
+use crate::backups::s3::DownloadReader;
 
 /// Estimated size of the framing and metadata of one item in a backup.
 const ITEM_OVERHEAD_BYTES: u64 = 64;

@@ -4,9 +4,9 @@ use std::io::{self, Read};
 
 use anyhow::{Context, ensure};
 use bytes::{Buf, Bytes};
-use hearthdb_raft::{Backup, BackupError, BackupReader};
 use hearthdb_s3::{Download, Location};
 use hearthdb_server::chunk_writer::ChunkWriter;
+use hearthdb_storage::backup::{Backup, BackupError, BackupReader};
 use tokio::runtime::Handle;
 
 /// Reads a download on a thread that may block.

@@ -4,7 +4,8 @@ use std::fs::{self, DirEntry};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::time::Duration;
 
-use hearthdb_raft::{LARGE_VALUE_BYTES_MAX, Member, TXN_TOTAL_OPS_MAX};
+use hearthdb_state::command::op::{LARGE_VALUE_BYTES_MAX, TXN_TOTAL_OPS_MAX};
+use hearthdb_state::types::member::Member;
 
 use crate::config::memory;
 use crate::config::settings::Settings;

@@ -99,5 +99,8 @@ fn unreserved(limit: usize, admin_listen: Option<&str>) -> anyhow::Result<usize>
         "the file descriptor limit is {limit}, but a node needs at least {limit_min}. Raise the \
          limit (ulimit -n)"
     );
-    Ok(limit - admin - RESERVED_FDS - hearthdb_raft::open_value_files_max(limit))
+    Ok(limit
+        - admin
+        - RESERVED_FDS
+        - hearthdb_state::value_log::directory::open_value_files_max(limit))
 }

@@ -5,11 +5,12 @@ use std::time::Duration;
 use hearthdb_monitoring::logs::recent::RecentLogLimits;
 use hearthdb_monitoring::logs::{self, LogConfig};
 use hearthdb_monitoring::traces::{self, TraceOptions};
-use hearthdb_raft::{BootstrapPolicy, Member, MembershipOptions, StoreOptions, TRANSFER_TIMEOUT};
+use hearthdb_raft::{BootstrapPolicy, MembershipOptions, StoreOptions, TRANSFER_TIMEOUT};
 use hearthdb_server::addresses::TrustConfig;
 use hearthdb_server::audit;
 use hearthdb_server::limits::{AdmissionLimits, EtcdLimits, RequestLimits, StreamLimits};
 use hearthdb_server::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
+use hearthdb_state::types::member::Member;
 use tracing::level_filters::LevelFilter;
 
 use crate::backups::BackupSchedule;

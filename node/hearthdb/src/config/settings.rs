@@ -13,8 +13,9 @@ use std::time::Duration;
 use bytesize::ByteSize;
 use hearthdb_monitoring::logs::LogFormat;
 use hearthdb_monitoring::traces::parse_collector_url;
-use hearthdb_raft::{Member, MemberRole, stored_name};
 use hearthdb_server::addresses::{parse_address, parse_host_name, parse_name, parse_network};
+use hearthdb_state::types::member::{Member, MemberRole};
+use hearthdb_storage::disk::data_dir::stored_name;
 use ipnet::IpNet;
 
 use crate::backups::location::BackupLocation;

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytesize::ByteSize;
 use hearthdb_monitoring::logs::{LogFormat, check_level};
-use hearthdb_raft::{Member, MemberRole};
 use hearthdb_server::addresses::{parse_address, parse_name};
+use hearthdb_state::types::member::{Member, MemberRole};
 use ipnet::IpNet;
 use toml::Value;
 

@@ -45,12 +45,13 @@ pub(crate) mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_raft::{Fence, RaftStore};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::ApplicationState;
 use hearthdb_server::status::jobs::DeclaredJobs;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_server::transactions::scheduler::Scheduler;
+use hearthdb_state::command::context::Fence;
 use hearthdb_store::Store;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;

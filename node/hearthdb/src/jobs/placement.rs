@@ -5,8 +5,11 @@
 
 use std::time::Duration;
 
-use hearthdb_raft::{KeyRange, RaftStore, WatchOutcome, lock_prefix};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::status::application_health::ApplicationState;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::locks::lock_prefix;
+use hearthdb_state::watch::watcher::WatchOutcome;
 use tokio::time::sleep;
 
 use crate::jobs::JobHost;

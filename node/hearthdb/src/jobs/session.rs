@@ -6,8 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
-use hearthdb_raft::{CommittedWrite, Fence, Op, RaftStore, Reply, WriteContext};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::caller::Caller;
+use hearthdb_state::command::context::{Fence, WriteContext};
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

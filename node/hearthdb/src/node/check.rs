@@ -38,7 +38,7 @@ pub(crate) fn run(
         }
     }
     if let Some(path) = &options.log.dir {
-        hearthdb_raft::check_writable(path)
+        hearthdb_storage::disk::access::check_writable(path)
             .map_err(|source| LogError::Dir { path: path.clone(), source })?;
     }
     backup_directory(options)?;
@@ -57,7 +57,7 @@ pub(super) fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<B
     };
     #[allow(irrefutable_let_patterns, reason = "without the feature s3")]
     if let BackupLocation::Path(path) = directory {
-        hearthdb_raft::check_writable(path)
+        hearthdb_storage::disk::access::check_writable(path)
             .with_context(|| format!("backup.directory {directory}"))?;
     }
     directory.directory().map(Some).context("backup.directory")

@@ -36,7 +36,11 @@ pub(super) async fn bind_listeners(
     options: &NodeOptions,
 ) -> anyhow::Result<(ClientListeners, Option<TcpListener>)> {
     if !options.is_compute_only {
-        hearthdb_raft::wait_for_data_dir(&options.store.data_dir, DATA_DIR_RELEASE_TIMEOUT).await;
+        hearthdb_storage::disk::data_dir::wait_for_data_dir(
+            &options.store.data_dir,
+            DATA_DIR_RELEASE_TIMEOUT,
+        )
+        .await;
     }
     let http = bind("http_listen", &options.http_listen).await?;
     let bind_if_set = async |key, address: Option<&String>| match address {

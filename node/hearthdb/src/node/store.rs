@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use axum::http::HeaderValue;
 use hearthdb_http::routes;
-use hearthdb_raft::{RaftStore, StoreOptions, stored_name};
+use hearthdb_raft::{RaftStore, StoreOptions};
 use hearthdb_server::request::admission::AdmissionGate;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearthdb_server::security::Security;
 use hearthdb_server::status::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
 use hearthdb_server::status::table_scans;
 use hearthdb_server::transactions::scheduler::{Scheduler, turns};
+use hearthdb_storage::disk::data_dir::stored_name;
 use prometheus::{IntGauge, Opts};
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;

@@ -17,10 +17,12 @@ use std::time::Duration;
 use anyhow::ensure;
 use hearthdb_api::tables::TableScanState;
 use hearthdb_monitoring::log_throttle::LogThrottle;
-use hearthdb_raft::{
-    Change, EventId, Key, KeyRange, PinnedRecord, RaftStore, WatchOutcome, Watcher,
-};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::state::event::{Change, EventId};
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 use hearthdb_store::Store;
 use hearthdb_store::queue::layout::is_valid_name;
 use hearthdb_store::schema::{Backfill, FillOutcome, TableDeclaration};

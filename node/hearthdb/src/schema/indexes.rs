@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_api::tables::RowFailure;
-use hearthdb_raft::{
-    IndexState, IndexStatus, Op, Principal, RaftStore, State, Submitter, WriteContext,
-};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::declared_indexes::is_ready;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::principal::{Principal, Submitter};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
 use hearthdb_store::backend::{Declaration, Violations};
 use hearthdb_store::{Code, Error, Store};
 use tokio::time::{Instant, sleep};

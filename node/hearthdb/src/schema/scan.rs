@@ -10,8 +10,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
-use hearthdb_raft::{Key, KeyRange, PinnedRecord, RaftStore, ReadError};
+use hearthdb_raft::{RaftStore, ReadError};
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_store::{Code, Error};
 
 /// Maximum number of keys in a page.

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow};
 use futures_util::future::try_join_all;
-use hearthdb_raft::{EXPIRE_KEYS_MAX, Op, Reply, WriteError};
+use hearthdb_raft::WriteError;
+use hearthdb_state::command::op::{EXPIRE_KEYS_MAX, Op};
+use hearthdb_state::command::reply::Reply;
 use tokio::time::timeout;
 
 use super::{Cluster, TIMEOUT};

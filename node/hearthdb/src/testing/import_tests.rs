@@ -6,7 +6,8 @@ use std::cell::Cell;
 use futures_util::{FutureExt, StreamExt};
 use hearth_client::client::Client;
 use hearth_client::options::Options;
-use hearthdb_raft::{KeyValue, Op};
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::query::KeyValue;
 use tokio::time::timeout;
 
 use super::{Cluster, TIMEOUT};

@@ -11,26 +11,28 @@ use hearthdb_api::encoding::Base64;
 use hearthdb_api::history::KeyEvent;
 use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::tables::CATALOG_PREFIX;
-use hearthdb_raft::{
-    Action, Change, ChangeOutline, ChangeScan, Effect, Event, EventId, HistoryClock, Key, KeyRange,
-    PinnedRecord, State, Transaction, View,
-};
+use hearthdb_raft::HistoryClock;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::{Caller, Consistency, ResultSize};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::transactions::{ChangeOutline, ChangeScan, Effect, Transaction};
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::event::{Change, Event, EventId};
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::record::PinnedRecord;
 
 use crate::api::list::key_json_bytes;
 use crate::extract::consistency::read_view;
 use crate::extract::encoding::ValueEncoding;
+#[cfg(test)]
+use crate::extract::range::RangeQuery;
 use crate::extract::range::Selection;
 use crate::extract::time::{format_time, require_clock};
 use crate::openapi::errors;
 use crate::response::{PAGE_BYTES_MAX, content_type, json_string_bytes};
-
-#[cfg(test)]
-use crate::extract::range::RangeQuery;
 
 const PARAMETERS: [&str; 5] = ["prefix", "start", "end", "after", "until"];
 const LIMIT_DEFAULT: u64 = 100;
@@ -297,6 +299,9 @@ impl ChangeCounter {
 mod tests {
     #[test]
     fn clients_and_the_store_agree_on_the_key_of_a_revert() {
-        assert_eq!(hearthdb_api::changes::REVERT_KEY, hearthdb_raft::REVERT_KEY);
+        assert_eq!(
+            hearthdb_api::changes::REVERT_KEY,
+            hearthdb_state::mvcc::transactions::REVERT_KEY
+        );
     }
 }

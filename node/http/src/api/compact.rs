@@ -8,19 +8,23 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::history::HistoryStatus;
 use hearthdb_api::kv::{CompactRequest, CompactResponse};
-use hearthdb_raft::{Op, ReadError, Reply, WriteContext};
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
+use hearthdb_raft::ReadError;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
 
 use crate::api::history;
 use crate::extract::RequestHead;
 use crate::extract::body::{invalid_body, receive_json};
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
-
-#[cfg(test)]
-use {crate::extract::write::WriteHeaders, hearthdb_api::schema::TimeToLive};
 
 errors!(CompactErrors: InvalidParameter, InvalidHeader, InvalidBody, FutureRevision, LockLost,
     BodyTooLarge, IdempotencyKeyReused, IdempotencyFull, Overloaded, NoLeader, OutcomeUnknown);

@@ -5,21 +5,26 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::history::{HistoryStatus, KeyChange, KeyEvent, KeyHistory, RangeHistory};
 use hearthdb_api::kv::PAGE_KEYS_MAX;
-use hearthdb_raft::{HistoryClock, Key, KeyOutcome, RaftStore, Removal, State};
+use hearthdb_raft::{HistoryClock, RaftStore};
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::Key;
+use hearthdb_state::mvcc::key_history::KeyOutcome;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::history::Removal;
 
+#[cfg(test)]
+use crate::api::kv::KeyPath;
 use crate::extract::consistency::read_view;
 use crate::extract::path;
+#[cfg(test)]
+use crate::extract::range::RangeQuery;
 use crate::extract::range::Selection;
 use crate::extract::time::format_time;
 use crate::openapi::errors;
-
-#[cfg(test)]
-use {crate::api::kv::KeyPath, crate::extract::range::RangeQuery};
 
 const LIMIT_DEFAULT: u64 = 100;
 /// Upper bound on the JSON size of a change, and of a page without its changes.
@@ -70,7 +75,10 @@ pub(crate) async fn of_key(caller: Caller, uri: Uri) -> Result<Response, Problem
     Ok((headers, reservation.into_response(&page)?).into_response())
 }
 
-fn to_item(change: &hearthdb_raft::KeyChange, clock: Option<&HistoryClock>) -> KeyChange {
+fn to_item(
+    change: &hearthdb_state::mvcc::key_history::KeyChange,
+    clock: Option<&HistoryClock>,
+) -> KeyChange {
     let (event, version, bytes) = match change.outcome {
         KeyOutcome::Put { version, bytes } => (KeyEvent::Put, Some(version), Some(bytes as u64)),
         KeyOutcome::Removed(Removal::Deleted) => (KeyEvent::Delete, None, None),

@@ -10,27 +10,37 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use axum::response::Response;
 use hearthdb_api::headers::{HEARTH_EXPIRES_IN, HEARTH_SESSION, HEARTH_VERSION};
 use hearthdb_api::kv::PutResponse;
+#[cfg(test)]
+use hearthdb_api::schema::Binary;
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
 use hearthdb_model::limits::{CONTENT_TYPE_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX};
-use hearthdb_raft::{Expiry, Key, KeyRange, Op, PinnedRecord, RangeRequest, Reply};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Expiry, Op};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::record::PinnedRecord;
 
 use crate::extract::body::{ReceivedBody, receive};
+#[cfg(test)]
+use crate::extract::consistency::ReadQuery;
+#[cfg(test)]
+use crate::extract::consistency::RevisionQuery;
 use crate::extract::consistency::read_view;
+#[cfg(test)]
+use crate::extract::preconditions::ReadConditions;
+#[cfg(test)]
+use crate::extract::preconditions::WriteConditions;
 use crate::extract::preconditions::{PreconditionResult, ReadPreconditions, etag};
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path, preconditions, session, time};
 use crate::openapi::errors;
-
-#[cfg(test)]
-use {
-    crate::extract::consistency::{ReadQuery, RevisionQuery},
-    crate::extract::preconditions::{ReadConditions, WriteConditions},
-    crate::extract::write::WriteHeaders,
-    hearthdb_api::schema::{Binary, TimeToLive},
-};
 
 /// The media type of a value that was written without one.
 const CONTENT_TYPE_DEFAULT: &str = "application/octet-stream";

@@ -12,31 +12,34 @@ use hearthdb_api::encoding::Base64;
 use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
 use hearthdb_model::limits::KEY_BYTES_MAX;
-use hearthdb_raft::{
-    CommonPrefix, Key, KeyRange, Op, PREFIX_KEYS_MAX, PinnedRecord, RangePage, RangeRequest, Reply,
-    Rollup, View,
-};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::budget::Permit;
 use hearthdb_server::request::buffers::Reservation;
 use hearthdb_server::request::caller::{Caller, Consistency, ResultSize};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Op, PREFIX_KEYS_MAX};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::mvcc::range::{CommonPrefix, RangePage, RangeRequest, Rollup};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::record::PinnedRecord;
 
+#[cfg(test)]
+use crate::extract::consistency::ReadQuery;
+#[cfg(test)]
+use crate::extract::consistency::RevisionQuery;
 use crate::extract::consistency::read_view;
 use crate::extract::encoding::ValueEncoding;
+#[cfg(test)]
+use crate::extract::range::RangeQuery;
 use crate::extract::range::Selection;
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path, time};
 use crate::openapi::errors;
 use crate::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_bytes};
-
-#[cfg(test)]
-use {
-    crate::extract::consistency::{ReadQuery, RevisionQuery},
-    crate::extract::range::RangeQuery,
-    crate::extract::write::WriteHeaders,
-};
 
 /// The parameters that a list of keys shares with a query of an index.
 pub(super) const PAGE_PARAMETERS: [&str; 10] =

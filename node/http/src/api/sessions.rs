@@ -8,23 +8,29 @@ use axum::http::header::LOCATION;
 use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::encoding::Base64;
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
 use hearthdb_api::sessions::{AttachedKey, OpenedSession, SessionInfo, SessionPage};
 use hearthdb_model::limits::SESSION_NAME_BYTES_MAX;
-use hearthdb_raft::{Action, Key, KeyRange, Op, Principal, Reply, SESSION_TTL_MS, State};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Op, SESSION_TTL_MS};
+use hearthdb_state::command::principal::Principal;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::policy::Action;
 
 use crate::api::list::key_json_bytes;
 use crate::extract::RequestHead;
 use crate::extract::session::{not_found, parse_id};
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::openapi::errors;
 use crate::response::{data_headers, json_string_bytes, take_page};
-
-#[cfg(test)]
-use {crate::extract::write::WriteHeaders, hearthdb_api::schema::TimeToLive};
 
 const TTL_DEFAULT: Duration = Duration::from_secs(10);
 /// Maximum and default number of sessions per page.
@@ -85,7 +91,10 @@ fn listed_keys(view: &State, id: u64) -> impl Iterator<Item = &Key> {
     view.attached_keys(id).filter(|key| !key.is_internal()).take(LISTED_KEYS_MAX)
 }
 
-fn session_info<'a>(view: &'a State, session: &hearthdb_raft::Session<'a>) -> SessionInfo<'a> {
+fn session_info<'a>(
+    view: &'a State,
+    session: &hearthdb_state::state::sessions::Session<'a>,
+) -> SessionInfo<'a> {
     let locks: Vec<_> = view.locks_of_session(session.id).map(Into::into).collect();
     let keys = view.attached_key_count(session.id) - locks.len();
     let name = String::from_utf8_lossy(session.metadata);

@@ -11,13 +11,17 @@ use hearthdb_api::tokens::{
     CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact,
 };
 use hearthdb_model::limits::KEY_BYTES_MAX;
-use hearthdb_raft::{Grant, Op, Rejection, Reply, State, StoredToken};
 use hearthdb_server::addresses;
 use hearthdb_server::connections::parameters::{parse_duration, percent_decode, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::security::tokens::{Token, TokenRecord};
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::principal::Grant;
+use hearthdb_state::command::reply::{Rejection, Reply};
+use hearthdb_state::state::auth::StoredToken;
+use hearthdb_state::state::contents::State;
 
 use crate::api::kv::validate_ttl;
 use crate::extract::RequestHead;

@@ -9,12 +9,12 @@ use axum::http::header::{FORWARDED, UPGRADE};
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
-use hearthdb_raft::Action;
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::request::access::authentication::Secret;
 use hearthdb_server::request::access::authorization::Authorization;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::request::record::{Completion, RequestRecord};
+use hearthdb_state::state::policy::Action;
 use hearthdb_store::{Code, Error};
 use tower::{Layer, Service};
 

@@ -2,9 +2,9 @@
 
 use axum::http::{HeaderMap, HeaderValue};
 use hearthdb_api::headers::HEARTH_STALENESS_MS;
-use hearthdb_raft::View;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::state::contents::View;
 
 use crate::response::data_headers;
 

@@ -9,9 +9,9 @@ use std::borrow::Cow;
 use axum::http::Uri;
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::{KEY_BYTES_MAX, NAME_BYTES_MAX};
-use hearthdb_raft::INTERNAL_KEY_PREFIX;
 use hearthdb_server::connections::parameters::percent_decode;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::INTERNAL_KEY_PREFIX;
 
 /// Returns the key in `/v1/kv/{*key}` or `/v1/history/{*key}`.
 pub fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {

@@ -10,9 +10,10 @@ use axum::http::header::{IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method};
 use bytes::BytesMut;
 use hearthdb_api::headers::{IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE, etag_revision};
-use hearthdb_raft::{FENCES_MAX, Fence, Precondition};
 use hearthdb_server::connections::parameters::{parse_digits, percent_decode};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::context::{FENCES_MAX, Fence};
+use hearthdb_state::command::op::Precondition;
 
 use crate::extract::Input;
 use crate::extract::path::validate_lock_name;

@@ -2,9 +2,9 @@
 
 use axum::http::Uri;
 use hearthdb_model::limits::KEY_BYTES_MAX;
-use hearthdb_raft::{Key, KeyRange};
 use hearthdb_server::connections::parameters::{first_value, invalid_parameter};
 use hearthdb_server::request::problem::Problem;
+use hearthdb_state::command::key::{Key, KeyRange};
 
 use crate::extract::path::{validate_bound, validate_key};
 

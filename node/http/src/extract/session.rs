@@ -1,8 +1,9 @@
 //! Session ID parsing and session errors.
 
-use hearthdb_raft::{SessionError, is_valid_session_id};
 use hearthdb_server::connections::parameters::{invalid_parameter, parse_digits};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::op::is_valid_session_id;
+use hearthdb_state::command::reply::SessionError;
 
 /// Parses a session ID. `field` names its source in the error.
 pub(crate) fn parse_id(field: &str, text: &str) -> Result<u64, Problem> {

@@ -2,10 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use hearthdb_raft::{HistoryClock, ReadError, State};
+use hearthdb_raft::{HistoryClock, ReadError};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, parse_digits};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::state::contents::State;
 
 /// Maximum time by which a client's clock may be ahead when it asks for the present.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);

@@ -5,11 +5,14 @@ use std::time::{Duration, Instant};
 
 use axum::http::{HeaderMap, HeaderValue};
 use hearthdb_api::headers::{HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE};
-use hearthdb_raft::{CommittedWrite, IdempotencyKey, Op, Reply, SessionError, WriteContext};
 use hearthdb_server::connections::parameters::parse_digits;
 use hearthdb_server::request::caller::{Caller, Idempotency};
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::transactions::scheduler::{Scheduler, WritePermit};
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::{IdempotencyKey, Op};
+use hearthdb_state::command::reply::{Reply, SessionError};
+use hearthdb_state::types::write_outcome::CommittedWrite;
 
 use crate::extract::RequestHead;
 use crate::extract::preconditions::parse_fences;

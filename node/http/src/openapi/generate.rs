@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use axum::http::Method;
 use hearthdb_api::headers::PROBLEM_JSON;
-use hearthdb_raft::Action;
 use hearthdb_server::request::problem::{self, Code};
+use hearthdb_state::state::policy::Action;
 use serde_json::Value;
 use utoipa::OpenApi;
 use utoipa::openapi::header::Header;

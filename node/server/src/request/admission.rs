@@ -19,7 +19,8 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use hearthdb_raft::{RaftStore, View};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::state::contents::View;
 
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};

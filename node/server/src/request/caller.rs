@@ -7,10 +7,18 @@ use std::time::{Duration, Instant};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use bytes::Bytes;
-use hearthdb_raft::{
-    Action, CommittedWrite, IdempotencyKey, KeyRange, Op, PinnedRecord, Principal, RaftStore,
-    RangeRequest, Rejection, Session, State, Submitter, View, WriteContext, WriteError,
-};
+use hearthdb_raft::{RaftStore, WriteError};
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{IdempotencyKey, Op};
+use hearthdb_state::command::principal::{Principal, Submitter};
+use hearthdb_state::command::reply::Rejection;
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::state::sessions::Session;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 
 use crate::request::access::authorization::Authorization;
 use crate::request::admission::{AdmissionGate, Work};

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 use hearthdb_model::index::IndexDefinition;
-use hearthdb_raft::{IndexState, RaftStore, State};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::indexes::query::IndexState;
 use hearthdb_store::backend::Declaration;
 use parking_lot::{Mutex, RwLock};
 

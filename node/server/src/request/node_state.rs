@@ -164,7 +164,9 @@ impl NodeState {
             scrape_lock: Mutex::default(),
             stopping: AtomicBool::new(false),
             access,
-            application: Authorization::application(hearthdb_raft::APPLICATION_PRINCIPAL),
+            application: Authorization::application(
+                hearthdb_state::command::principal::APPLICATION_PRINCIPAL,
+            ),
             public: Authorization::application("(public)"),
             application_runtime: hosting.runtime,
             is_setting_up: AtomicBool::new(false),

@@ -9,10 +9,11 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 pub use hearthdb_api::error::{Code, Outcome, ProblemDetails};
 use hearthdb_api::tokens::redact;
-use hearthdb_raft::{
-    ChangeError, IndexState, IndexViolation, ReadError, Rejection, Risk, State, WatchError,
-    WriteError,
-};
+use hearthdb_raft::{ChangeError, ReadError, Risk, WatchError, WriteError};
+use hearthdb_state::command::index::IndexViolation;
+use hearthdb_state::command::reply::Rejection;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::indexes::query::IndexState;
 
 use crate::request::rejections::Limit;
 
@@ -389,7 +390,7 @@ impl IntoResponse for Problem {
 
 #[cfg(test)]
 mod tests {
-    use hearthdb_raft::Divergence;
+    use hearthdb_storage::quarantine::Divergence;
 
     use super::*;
 

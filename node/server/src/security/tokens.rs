@@ -12,7 +12,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
 use hearthdb_api::tokens::Role;
-use hearthdb_raft::{APPLICATION_PRINCIPAL, Grant};
+use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant};
 use rand::Rng;
 use ring::hmac;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,8 @@
 //! Gauges of the indexes. Their names come from requests, so they are not labels.
 
 use hearthdb_monitoring::metrics::{gauge, gauge_vec};
-use hearthdb_raft::{IndexState, State};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::indexes::query::IndexState;
 use prometheus::{IntGauge, IntGaugeVec, Registry};
 
 pub(crate) struct IndexMetrics {

@@ -10,7 +10,9 @@ use hearthdb_api::cluster::{ClusterClock, QueueStatus, ScheduleStatus, Singleton
 use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
-use hearthdb_raft::{KeyRange, RaftStore, State};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::contents::State;
 use hearthdb_store::queue::layout::{JobState, QueueKeys, RELEASED_DUE_MS};
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};

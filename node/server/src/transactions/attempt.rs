@@ -5,7 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hearthdb_model::index::IndexDefinition;
-use hearthdb_raft::{Action, Key, KeyRange, RangePage, RangeRequest, View};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Action;
 use hearthdb_store::backend::{self, Page, PageRequest, Progress, UnnamedEntry};
 
 use crate::request::admission::Work;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearthdb_api::cluster::ClusterClock;
 use hearthdb_monitoring::traces;
-use hearthdb_raft::once_key;
+use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
     ReadSet, Subscription, UnnamedEntry, Write, Written,

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use hearthdb_model::keys::QUEUE_PREFIX;
-use hearthdb_raft::{Action, KeyRange, Op, Txn};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{Op, Txn};
+use hearthdb_state::state::policy::Action;
 use hearthdb_store::backend::{Commit, CommitOutcome, Operation};
 
 use crate::request::caller::Caller;

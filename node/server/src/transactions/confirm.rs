@@ -6,7 +6,8 @@
 
 use std::sync::Arc;
 
-use hearthdb_raft::{Key, State};
+use hearthdb_state::command::key::Key;
+use hearthdb_state::state::contents::State;
 use hearthdb_store::backend::{CommitOutcome, ReadSet};
 
 use crate::request::problem::Problem;

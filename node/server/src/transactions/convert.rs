@@ -6,10 +6,11 @@ use std::num::NonZeroU64;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_raft::{
-    AddOptions, Key, KeyRange, Op, PinnedRecord, Precondition, Predicate, RangeRequest, Reply,
-    SessionError, Txn, TxnError, TxnOp, TxnResult,
-};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{AddOptions, Op, Precondition, Predicate, Txn, TxnOp};
+use hearthdb_state::command::reply::{Reply, SessionError, TxnError, TxnResult};
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_store::Entry;
 use hearthdb_store::backend::{
     self, CONTENT_TYPE, Condition, Expiry, Operation, PageRequest, Projection, Write, Written,
@@ -73,9 +74,11 @@ pub(super) fn to_op(write: Write) -> Op {
     match write {
         Write::Put { key, value, expiry, only_if } => {
             let expiry = match expiry {
-                Expiry::Never => hearthdb_raft::Expiry::Never,
-                Expiry::TtlMs(ms) => hearthdb_raft::Expiry::new(None, NonZeroU64::new(ms)),
-                Expiry::Keep => hearthdb_raft::Expiry::Keep,
+                Expiry::Never => hearthdb_state::command::op::Expiry::Never,
+                Expiry::TtlMs(ms) => {
+                    hearthdb_state::command::op::Expiry::new(None, NonZeroU64::new(ms))
+                }
+                Expiry::Keep => hearthdb_state::command::op::Expiry::Keep,
             };
             let only_if = Vec::from_iter(only_if.map(precondition));
             Op::Put {

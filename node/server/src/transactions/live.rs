@@ -1,7 +1,7 @@
 //! The node's part of a live query: it provides the views, and waits between them.
 //!
 //! After a run, the query keeps its read set and no view. It opens a
-//! [read watch](hearthdb_raft::ReadWatch) on those reads, and then validates them as the
+//! [read watch](hearthdb_state::watch::read_watch::ReadWatch) on those reads, and then validates them as the
 //! [confirmation](super::confirm) of a transaction does. The watch sees every change after the
 //! validation, so none is missed. The validation decides, so a needless wakeup yields no result.
 
@@ -9,7 +9,10 @@ use std::sync::Arc;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use hearthdb_raft::{Action, KeyRange, ReadWatch, View};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::watch::read_watch::ReadWatch;
 use hearthdb_store::backend::ReadSet;
 
 use crate::request::caller::Caller;

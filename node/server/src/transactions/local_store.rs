@@ -3,7 +3,8 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use hearthdb_raft::{Fence, State};
+use hearthdb_state::command::context::Fence;
+use hearthdb_state::state::contents::State;
 use hearthdb_store::Store;
 use hearthdb_store::backend::Written;
 

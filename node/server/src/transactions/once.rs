@@ -5,7 +5,11 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use hearthdb_model::limits::TTL_MS_MAX;
-use hearthdb_raft::{Condition, Key, OnceInFlight, State, Txn, TxnOp, UserHash, user_of};
+use hearthdb_state::command::key::Key;
+use hearthdb_state::command::once_key::{UserHash, user_of};
+use hearthdb_state::command::op::{Condition, Txn, TxnOp};
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::once::OnceInFlight;
 use parking_lot::Mutex;
 
 use crate::request::caller::Caller;

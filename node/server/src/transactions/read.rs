@@ -1,7 +1,11 @@
 //! Reads of keys and pages.
 
 use bytes::Bytes;
-use hearthdb_raft::{Action, KeyRange, PinnedRecord, RangePage, RangeRequest, View};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_store::Entry;
 use hearthdb_store::backend::{Page, PageRequest};
 

@@ -10,7 +10,9 @@
 
 use std::collections::BTreeMap;
 
-use hearthdb_raft::{Condition, Key, KeyRange, Predicate, State};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Condition, Predicate};
+use hearthdb_state::state::contents::State;
 use hearthdb_store::backend::ReadSet;
 
 use crate::request::problem::Problem;

@@ -7,7 +7,7 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hearthdb_raft::State;
+use hearthdb_state::state::contents::State;
 use tokio::time::sleep;
 
 use crate::request::health::wait_until_ready;

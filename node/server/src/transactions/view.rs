@@ -5,7 +5,8 @@
 //! | Current | every write that was acknowledged before the call | 1 | reads, and attempts after a conflict |
 //! | Recent | those of two seconds ago, and the client's [position](super::position) | 0 | first attempts, and local reads |
 
-use hearthdb_raft::{RaftStore, View};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::state::contents::View;
 use hearthdb_store::backend::Progress;
 
 use crate::request::caller::Caller;

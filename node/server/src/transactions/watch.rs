@@ -6,7 +6,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt};
-use hearthdb_raft::{Action, Change, EventId, KeyRange, WatchOutcome, Watcher};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::event::{Change, EventId};
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 use hearthdb_store::backend::{self, Changes};
 use hearthdb_store::{Error, Event};
 
@@ -55,7 +58,7 @@ struct LocalWatch {
     /// A handler may wait for an event, and then respond with it.
     position: Option<Arc<Position>>,
     /// The events that were read but not delivered.
-    events: VecDeque<hearthdb_raft::Event>,
+    events: VecDeque<hearthdb_state::state::event::Event>,
     _permit: StreamPermit,
 }
 

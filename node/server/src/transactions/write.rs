@@ -3,7 +3,11 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearthdb_raft::{CommittedWrite, IdempotencyKey, KeyRange, Op, Reply, TxnResult, WriteContext};
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{IdempotencyKey, Op};
+use hearthdb_state::command::reply::{Reply, TxnResult};
+use hearthdb_state::types::write_outcome::CommittedWrite;
 use hearthdb_store::backend::{SequencedKey, Write, Written};
 
 use crate::audit;

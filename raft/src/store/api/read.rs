@@ -63,11 +63,11 @@ impl RaftStore {
 
     /// Runs `query` on `view`. The page always has a count. It ends with the entry at which its
     /// size reaches `bytes_max`, counting keys, values unless `keys_only` is set, and
-    /// [`ENTRY_OVERHEAD_BYTES`](crate::ENTRY_OVERHEAD_BYTES). The values are not read.
+    /// [`ENTRY_OVERHEAD_BYTES`](hearthdb_state::command::query::ENTRY_OVERHEAD_BYTES). The values are not read.
     ///
     /// # Errors
     /// Like [`RaftStore::range`], except that the oldest readable revision is
-    /// [`State::oldest_complete_revision`](crate::State::oldest_complete_revision).
+    /// [`State::oldest_complete_revision`](hearthdb_state::state::contents::State::oldest_complete_revision).
     pub async fn query(
         &self,
         view: View,

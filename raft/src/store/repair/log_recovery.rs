@@ -1,5 +1,5 @@
 //! Keeps the log's metadata durable, and follows the refill of a log that has
-//! [lost entries](crate::LostEntries).
+//! [lost entries](hearthdb_storage::log::lost_entries::LostEntries).
 
 use std::path::PathBuf;
 use std::sync::Arc;

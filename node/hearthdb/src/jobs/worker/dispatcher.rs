@@ -10,9 +10,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::BoxError;
-use hearthdb_raft::{KeyRange, RaftStore, State, WatchOutcome};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::status::application_health::Progress;
 use hearthdb_server::status::jobs::state_range;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::watch::watcher::WatchOutcome;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
 use hearthdb_store::{Code, Error, Id, Result, Store};

@@ -5,8 +5,8 @@ use std::collections::HashSet;
 use std::sync::Once;
 use std::time::Duration;
 
-use hearthdb_raft::State;
 use hearthdb_server::status::jobs::{is_paused, state_range};
+use hearthdb_state::state::contents::State;
 use hearthdb_store::Id;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 

@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use axum::http::StatusCode;
 use futures_util::future::{join, join_all};
 use hearthdb_api::batch::BatchOpResult;
-use hearthdb_raft::{
-    Action, CommittedWrite, Expiry, IdempotencyKey, KeyRange, Op, Reply, SessionError, TXN_OPS_MAX,
-    Txn, TxnOp, TxnResult,
-};
 use hearthdb_server::request::buffers::Reservation;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{Expiry, IdempotencyKey, Op, TXN_OPS_MAX, Txn, TxnOp};
+use hearthdb_state::command::reply::{Reply, SessionError, TxnResult};
+use hearthdb_state::state::policy::Action;
+use hearthdb_state::types::write_outcome::CommittedWrite;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 

@@ -19,32 +19,32 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hearthdb_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
-use hearthdb_raft::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::op::{Expiry, IdempotencyKey, Op, Precondition, TxnOp};
 use serde::Deserialize;
 
 use crate::api::batch::executor::{BatchExecutor, OpTarget, ValidatedOp};
 use crate::api::txn;
+#[cfg(test)]
+use crate::api::txn::operation::Base64Text;
 use crate::api::txn::operation::{TxnOperation, validate_key};
 use crate::extract::body::{
     JsonInteger, ReceivedBody, invalid_body, read_json, receive, strip_bom,
 };
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::operation::{Binary, BoundedList, OperationFields};
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::permissions::authorize_update;
 use crate::response::data_headers;
-
-#[cfg(test)]
-use {
-    crate::api::txn::operation::Base64Text, crate::extract::write::WriteHeaders,
-    hearthdb_api::schema::TimeToLive,
-};
 
 errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, InvalidAge, BodyTooLarge,
     KeyTooLong, Overloaded);
@@ -335,7 +335,7 @@ impl BatchOperation {
             }
             Self::Age { name, age: JsonInteger(age), idempotency_key } => {
                 let name = path::validate_name(&format!("{field}: name"), name)?;
-                if age > hearthdb_raft::AGE_YEARS_MAX {
+                if age > hearthdb_state::command::op::AGE_YEARS_MAX {
                     return Err(Problem::new(
                         Code::InvalidAge,
                         format!("{field}: age: {age} exceeds the maximum of 150"),

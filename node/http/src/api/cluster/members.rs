@@ -4,22 +4,22 @@
 use axum::body::Body;
 use axum::http::Uri;
 use axum::response::Response;
+#[cfg(test)]
+use hearthdb_api::membership::MembershipChangeResponse;
 use hearthdb_api::membership::{NewAddress, NewMember, NewRole};
-use hearthdb_raft::{ChangeError, Member, MemberChange, MemberRole};
+use hearthdb_raft::{ChangeError, MemberChange};
 use hearthdb_server::addresses::parse_address;
 use hearthdb_server::connections::parameters::percent_decode;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::types::member::{Member, MemberRole};
 
+#[cfg(test)]
+use crate::api::cluster::change::ChangeQuery;
 use crate::api::cluster::change::execute_change;
 use crate::extract::RequestHead;
 use crate::extract::body::receive_json;
 use crate::openapi::errors;
-
-#[cfg(test)]
-use {
-    crate::api::cluster::change::ChangeQuery, hearthdb_api::membership::MembershipChangeResponse,
-};
 
 /// The common prefix of all single-member paths.
 const MEMBER_PATH_PREFIX: &str = "/v1/cluster/members/";

@@ -14,12 +14,14 @@ use axum::Json;
 use axum::http::Uri;
 use hearthdb_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearthdb_api::membership::MemberRole;
-use hearthdb_raft::{Action, KeyRange, MemberStatus, quorum};
+use hearthdb_raft::{MemberStatus, quorum};
 use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::status::table_scans;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::state::policy::Action;
 
 use crate::api::{history, indexes};
 use crate::openapi::errors;
@@ -133,7 +135,7 @@ fn to_member_json(
         id: status.id,
         name: status.member.name,
         role: role(status.is_voter),
-        wanted_role: role(status.member.role == hearthdb_raft::MemberRole::Voter),
+        wanted_role: role(status.member.role == hearthdb_state::types::member::MemberRole::Voter),
         awaited: status.member.reserved,
         replaces: status.member.replaces.map(name),
         state: match report.map(|report| report.state.as_str()) {

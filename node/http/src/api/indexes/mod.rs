@@ -6,17 +6,22 @@ use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use hearthdb_api::indexes::{self as api, IndexInfo, IndexList};
-use hearthdb_raft::{Action, IndexState, IndexStatus, KeyRange, Op, Reply, State, WriteContext};
 use hearthdb_server::connections::parameters::{Parameters, reject_query};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
-
-use crate::extract::path;
-use crate::openapi::errors;
-use crate::response::AuditObject;
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
+use hearthdb_state::state::policy::Action;
 
 #[cfg(test)]
 use crate::extract::consistency::ReadQuery;
+use crate::extract::path;
+use crate::openapi::errors;
+use crate::response::AuditObject;
 
 errors!(ListErrors: InvalidParameter, Overloaded);
 errors!(CreateErrors: InvalidName, InvalidParameter, IndexesFull, Overloaded, OutcomeUnknown);

@@ -5,27 +5,32 @@
 
 use axum::body::Body;
 use axum::response::Response;
-use hearthdb_raft::{Action, Reply, Txn, View};
+#[cfg(test)]
+use hearthdb_api::kv::KeyPage;
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::op::Txn;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Action;
 use serde::Deserialize;
 
+#[cfg(test)]
+use super::IndexPath;
 use crate::api::list::{PAGE_PARAMETERS, parse_page, respond_with_page};
+#[cfg(test)]
+use crate::api::txn::request::TxnCondition;
 use crate::api::txn::request::{Conditions, validate_conditions};
 use crate::api::txn::{BODY_BYTES_MAX, CONDITION_BYTES};
 use crate::extract::body::{ReceivedBody, invalid_body, read_json, receive, strip_bom};
 use crate::extract::consistency::read_view;
+#[cfg(test)]
+use crate::extract::encoding::ValueEncoding;
 use crate::extract::range::position_range;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
-
-#[cfg(test)]
-use {
-    super::IndexPath, crate::api::txn::request::TxnCondition,
-    crate::extract::encoding::ValueEncoding, hearthdb_api::kv::KeyPage,
-};
 
 errors!(QueryErrors: InvalidName, InvalidParameter, InvalidBody, PreconditionFailed, BodyTooLarge,
     KeyTooLong, Overloaded, IndexUnavailable, ReadFailed);

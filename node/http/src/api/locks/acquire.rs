@@ -7,11 +7,15 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearthdb_raft::{
-    CommittedWrite, KeyRange, Op, RaftStore, Reply, WatchOutcome, WriteError, lock_entry_key,
-};
+use hearthdb_raft::{RaftStore, WriteError};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::locks::lock_entry_key;
+use hearthdb_state::types::write_outcome::CommittedWrite;
+use hearthdb_state::watch::watcher::WatchOutcome;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until};
 

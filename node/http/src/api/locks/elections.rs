@@ -11,30 +11,37 @@ use axum::http::{HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::stream;
+#[cfg(test)]
+use hearthdb_api::locks::AcquiredLock;
 use hearthdb_api::locks::ElectionLeader;
-use hearthdb_raft::{
-    KeyRange, LOCK_VALUE_BYTES_MAX, LockEntry, WatchOutcome, Watcher, lock_prefix,
-};
+#[cfg(test)]
+use hearthdb_api::schema::Binary;
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::LOCK_VALUE_BYTES_MAX;
+use hearthdb_state::state::locks::{LockEntry, lock_prefix};
+use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 
+#[cfg(test)]
+use crate::api::locks::AcquireErrors;
+#[cfg(test)]
+use crate::api::locks::ReleaseErrors;
+#[cfg(test)]
+use crate::api::locks::ReleaseQuery;
 use crate::api::locks::request_lock;
 use crate::extract::body::{ReceivedBody, receive};
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::response::{
     EVENT_STREAM, X_ACCEL_BUFFERING, data_headers, json_line, json_string_bytes,
-};
-
-#[cfg(test)]
-use {
-    crate::api::locks::{AcquireErrors, ReleaseErrors, ReleaseQuery},
-    crate::extract::write::WriteHeaders,
-    hearthdb_api::locks::AcquiredLock,
-    hearthdb_api::schema::{Binary, TimeToLive},
 };
 
 /// Delay before a browser reconnects a broken event stream.
@@ -189,7 +196,10 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }
 
-fn current_leader(view: &hearthdb_raft::State, name: &str) -> Option<ElectionLeader> {
+fn current_leader(
+    view: &hearthdb_state::state::contents::State,
+    name: &str,
+) -> Option<ElectionLeader> {
     let LockEntry { token, request, .. } = view.lock_entries(name).next()?;
     let value = String::from_utf8_lossy(request.value).into_owned();
     Some(ElectionLeader { name: name.to_owned(), session: request.session, token, value })
@@ -237,7 +247,7 @@ impl LeaderStream {
     }
 
     /// Returns an event if the leader in `view` differs from the one that was sent last.
-    fn change_event(&mut self, view: &hearthdb_raft::State) -> Option<String> {
+    fn change_event(&mut self, view: &hearthdb_state::state::contents::State) -> Option<String> {
         let current = current_leader(view, &self.name);
         let preamble = match &self.last_sent {
             None => format!("retry: {RETRY_MS}\n: watching\n\n"),

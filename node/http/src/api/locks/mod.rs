@@ -20,20 +20,24 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bytes::Bytes;
 use hearthdb_api::locks::{AcquiredLock, Contender, Lock, LockPage};
-use hearthdb_raft::{LOCK_PERMITS_MAX, LockEntry, Op, Reply, State};
+#[cfg(test)]
+use hearthdb_api::schema::TimeToLive;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Problem, RequestedWait};
+use hearthdb_state::command::op::{LOCK_PERMITS_MAX, Op};
+use hearthdb_state::command::reply::Reply;
+use hearthdb_state::state::contents::State;
+use hearthdb_state::state::locks::LockEntry;
 
 use crate::api::locks::acquire::{AcquireRequest, QueueTicket, acquire, lock_lost};
 use crate::extract::session::parse_id;
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, path};
 use crate::openapi::errors;
 use crate::response::{data_headers, json_string_bytes, take_page};
-
-#[cfg(test)]
-use {crate::extract::write::WriteHeaders, hearthdb_api::schema::TimeToLive};
 
 /// Maximum time that one request may wait for a lock.
 const WAIT_MAX: Duration = Duration::from_secs(60 * 60);

@@ -4,9 +4,11 @@
 //! is sorted by type, so one seek shows whether a field holds integers.
 
 use hearthdb_model::index::{Field, IndexDefinition, PartType};
-use hearthdb_raft::{Key, KeyRange, RangeRequest, State};
 use hearthdb_server::connections::parameters::invalid_parameter;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::range::RangeRequest;
+use hearthdb_state::state::contents::State;
 use serde_json::Value;
 use serde_json::value::RawValue;
 

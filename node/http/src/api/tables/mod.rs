@@ -10,20 +10,23 @@ use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::tables::{CATALOG_PREFIX, TableIndex, TableList, TableSummary};
-use hearthdb_raft::{Action, IndexState, KeyRange, RangePage, RangeRequest, View};
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::buffers::Reservation;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::indexes::query::IndexState;
+use hearthdb_state::state::policy::Action;
 
 use crate::api::indexes;
 use crate::api::list::{key_json_bytes, read_page};
+#[cfg(test)]
+use crate::extract::consistency::ReadQuery;
 use crate::extract::consistency::read_view;
 use crate::openapi::errors;
 use crate::response::PAGE_BYTES_MAX;
-
-#[cfg(test)]
-use crate::extract::consistency::ReadQuery;
 
 /// Upper bound on the JSON size of a table without its names, and of an index with its table.
 const TABLE_JSON_BYTES: usize = 300;

@@ -10,23 +10,26 @@ use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::tables::{CATALOG_PREFIX, RowItem, RowPage, TableSummary};
 use hearthdb_model::index::IndexDefinition;
-use hearthdb_raft::{Key, KeyRange, RangePage, RangeRequest, View};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
+use hearthdb_state::state::contents::View;
 use hearthdb_store::schema::{decode_plain_name, encode_plain_name};
 use serde_json::value::RawValue;
 
 use super::index_range::{Filter, find_index, index_range};
 use super::read_catalog;
 use crate::api::list::{LIMIT_DEFAULT, key_json_bytes, read_page};
+#[cfg(test)]
+use crate::extract::consistency::ReadQuery;
+#[cfg(test)]
+use crate::extract::consistency::RevisionQuery;
 use crate::extract::consistency::read_view;
 use crate::extract::{path, time};
 use crate::openapi::errors;
 use crate::response::PAGE_BYTES_MAX;
-
-#[cfg(test)]
-use crate::extract::consistency::{ReadQuery, RevisionQuery};
 
 const PARAMETERS: [&str; 10] =
     ["index", "equal", "start", "end", "after", "limit", "reverse", "count", "revision", "at"];

@@ -10,25 +10,27 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::txn::{KeyValue, TxnOpResult, TxnResponse};
-use hearthdb_raft::{
-    Action, CACHED_READ_BYTES_MAX, KeyRange, Op, RaftStore, Reply, TXN_READ_BYTES_MAX, Txn,
-    TxnError, TxnOp, TxnResult,
-};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::audit::deleted_ranges;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{CACHED_READ_BYTES_MAX, Op, TXN_READ_BYTES_MAX, Txn, TxnOp};
+use hearthdb_state::command::reply::{Reply, TxnError, TxnResult};
+use hearthdb_state::state::policy::Action;
+#[cfg(test)]
+use request::TxnRequest;
 
 use crate::exchange::AuditSlot;
 use crate::extract::body::{ReceivedBody, receive};
 use crate::extract::encoding::ValueEncoding;
+#[cfg(test)]
+use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
 use crate::extract::{RequestHead, session};
 use crate::openapi::errors;
 use crate::response::AuditObject;
-
-#[cfg(test)]
-use {crate::extract::write::WriteHeaders, request::TxnRequest};
 
 /// Maximum size of a transaction's request body.
 pub(crate) const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;

@@ -4,9 +4,9 @@ use bytes::Bytes;
 #[cfg(test)]
 use hearthdb_api::schema::TimeToLive;
 use hearthdb_model::limits::VALUE_BYTES_MAX;
-use hearthdb_raft::{AddOptions, Attachment, TxnOp};
 use hearthdb_server::connections::parameters;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::op::{AddOptions, Attachment, TxnOp};
 use serde::Deserialize;
 
 use super::range::validate_range;

@@ -2,9 +2,10 @@
 
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
-use hearthdb_raft::{Condition, KeyRange, Predicate, Txn, TxnOp};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::{Condition, Predicate, Txn, TxnOp};
 use serde::Deserialize;
 
 use crate::extract::body::{JsonInteger, invalid_body};

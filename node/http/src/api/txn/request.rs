@@ -1,8 +1,8 @@
 //! The body of a transaction, and its conditions.
 
 use hearthdb_model::limits::{TRANSACTION_READS_MAX, TRANSACTION_WRITES_MAX};
-use hearthdb_raft::{Condition, Precondition, Predicate, Txn};
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_state::command::op::{Condition, Precondition, Predicate, Txn};
 use serde::Deserialize;
 
 #[cfg(test)]
@@ -160,7 +160,7 @@ impl TxnCondition {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use hearthdb_raft::{AddOptions, TxnOp};
+    use hearthdb_state::command::op::{AddOptions, TxnOp};
 
     use super::*;
     use crate::problem_details::assert_fails;

@@ -14,21 +14,20 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::headers::LAST_EVENT_ID;
-use hearthdb_raft::EventId;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::streams::IsStream;
+use hearthdb_state::state::event::EventId;
 
 use crate::api::watch::stream::{EventContents, EventStream};
 use crate::extract::RequestHead;
 use crate::extract::encoding::ValueEncoding;
+#[cfg(test)]
+use crate::extract::range::RangeQuery;
 use crate::extract::range::Selection;
 use crate::openapi::errors;
 use crate::response::{EVENT_STREAM, X_ACCEL_BUFFERING, data_headers};
-
-#[cfg(test)]
-use crate::extract::range::RangeQuery;
 
 errors!(WatchErrors: InvalidKey, InvalidParameter, InvalidHeader, Compacted, KeyTooLong, Overloaded,
     NoLeader, RevisionNotReached);

@@ -4,7 +4,11 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use hearthdb_raft::{Action, Op, Policy, Principal, Rejection, Submitter, WriteContext};
+use hearthdb_state::command::context::WriteContext;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::command::principal::{Principal, Submitter};
+use hearthdb_state::command::reply::Rejection;
+use hearthdb_state::state::policy::{Action, Policy};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 

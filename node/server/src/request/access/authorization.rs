@@ -6,7 +6,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
-use hearthdb_raft::{Action, Binding, Grant, KeyRange, Policy, Principal};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::principal::{Grant, Principal};
+use hearthdb_state::state::policy::{Action, Binding, Policy};
 
 use crate::request::access::{Credential, Identity, unauthenticated};
 use crate::request::buffers::Requester;

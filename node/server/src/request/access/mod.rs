@@ -13,7 +13,9 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use hearthdb_raft::{Grant, PolicyFollower, Principal, Rejection};
+use hearthdb_raft::PolicyFollower;
+use hearthdb_state::command::principal::{Grant, Principal};
+use hearthdb_state::command::reply::Rejection;
 
 use crate::request::access::failures::FailureLimiter;
 use crate::request::buffers::Requester;

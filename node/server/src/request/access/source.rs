@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use arc_swap::Guard;
-use hearthdb_raft::{Policy, PolicyFollower, RaftStore, View};
+use hearthdb_raft::{PolicyFollower, RaftStore};
+use hearthdb_state::state::contents::View;
+use hearthdb_state::state::policy::Policy;
 use tokio::sync::watch;
 use tokio::time::timeout;
 

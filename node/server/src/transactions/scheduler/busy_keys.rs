@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearthdb_raft::KeyRange;
+use hearthdb_state::command::key::KeyRange;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 

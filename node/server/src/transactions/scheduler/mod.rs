@@ -30,7 +30,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearthdb_monitoring::metrics::counter;
-use hearthdb_raft::{KeyRange, Op, RaftStore};
+use hearthdb_raft::RaftStore;
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
 use hearthdb_store::backend::Progress;
 use parking_lot::Mutex;
 use prometheus::IntCounter;

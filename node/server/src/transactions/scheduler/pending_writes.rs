@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hearthdb_model::index::IndexDefinition;
-use hearthdb_raft::{Key, KeyRange, Op, State, TxnOp};
+use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::op::{Op, TxnOp};
+use hearthdb_state::state::contents::State;
 
 /// The write of a waiter.
 pub(super) enum Change {

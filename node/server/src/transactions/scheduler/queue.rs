@@ -3,7 +3,7 @@
 use std::collections::{HashSet, VecDeque};
 use std::time::Instant;
 
-use hearthdb_raft::KeyRange;
+use hearthdb_state::command::key::KeyRange;
 
 use crate::request::problem::Problem;
 use crate::transactions::scheduler::busy_keys::BusyKeys;

@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, join_all};
-use hearthdb_raft::{KeyRange, Op, View};
+use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::op::Op;
+use hearthdb_state::state::contents::View;
 use hearthdb_store::backend::Written;
 use tokio::sync::oneshot;
 use tokio::task::unconstrained;

@@ -12,7 +12,8 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_raft::{Key, KeyRange, RaftStore, ReadError};
+use hearthdb_raft::{RaftStore, ReadError};
+use hearthdb_state::command::key::{Key, KeyRange};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
