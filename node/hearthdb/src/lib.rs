@@ -64,16 +64,12 @@ mod command_line;
 mod config;
 mod context;
 mod dev;
-mod embedded;
 mod error;
 mod jobs;
 mod node;
 #[cfg(feature = "otlp")]
 mod otlp;
 mod process;
-mod quorum_guard;
-mod reaper;
-mod recovery;
 mod schema;
 pub mod settings;
 pub mod testing;
@@ -87,7 +83,6 @@ pub use axum::BoxError;
 pub use config::builder::Config;
 pub use context::Context;
 pub use dev::DevCluster;
-pub use embedded::Node;
 pub use error::{NodeError, NodeErrorKind};
 pub use hearthdb_http::application::{
     LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role, TrackPosition,
@@ -99,6 +94,7 @@ pub use hearthdb_store::{
 };
 pub use jobs::schedule::slots::Schedule;
 pub use jobs::worker::job::Job;
+pub use node::embedded::Node;
 #[cfg(feature = "otlp")]
 pub use otlp::layer::trace_layer;
 #[cfg(feature = "tower-sessions")]

@@ -15,7 +15,7 @@ use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Source;
 use crate::config::{help, otel, removed, resolve, values, variables};
 use crate::dev::options::DevOptions;
-use crate::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
+use crate::node::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
 
 /// Run one node of a Hearth cluster: this program's endpoints and a replicated key-value store.
 ///

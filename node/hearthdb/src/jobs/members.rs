@@ -11,8 +11,6 @@ use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::ApplicationState;
 use serde::{Deserialize, Serialize};
 
-use crate::quorum_guard;
-
 /// The topic of the query that [`local_report`] responds to.
 pub(crate) const TOPIC: &str = "application_health";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,12 +79,12 @@ pub(super) fn is_learner(raft: &RaftStore) -> bool {
 pub(super) async fn query_members(raft: &RaftStore) -> Vec<MemberHealth> {
     let members = raft.local_members().into_iter().map(|(id, member, is_voter)| async move {
         let query = |topic| raft.query_member(id, topic, Bytes::new(), QUERY_TIMEOUT);
-        let (readiness, report) = tokio::join!(query(quorum_guard::TOPIC), query(TOPIC));
+        let (readiness, report) = tokio::join!(query(health::READINESS_TOPIC), query(TOPIC));
         MemberHealth {
             name: member.name,
             is_this_node: id == raft.identity().node_id,
             is_voter,
-            is_ready: readiness.is_ok_and(|state| state == quorum_guard::READY),
+            is_ready: readiness.is_ok_and(|state| state == health::READY),
             report: report.ok().and_then(|json| serde_json::from_slice(&json).ok()),
         }
     });

@@ -5,8 +5,11 @@
 
 pub(crate) mod check;
 mod compute_only;
+pub(crate) mod embedded;
 mod hosting;
 mod listeners;
+mod quorum_guard;
+pub(crate) mod recovery;
 mod store;
 
 use std::net::SocketAddr;
@@ -42,6 +45,7 @@ use tokio::task::JoinHandle;
 use crate::app::App;
 use crate::backups::location::BackupDirectory;
 use crate::backups::{self, BackupMetrics};
+use crate::config;
 use crate::config::options::NodeOptions;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind as Kind};
@@ -49,7 +53,6 @@ use crate::jobs::{JobHost, StopSignal, watchdog};
 use crate::node::hosting::Application;
 use crate::node::listeners::{bind_listeners, serve_clients};
 use crate::node::store::{open_store, publish_store};
-use crate::{config, quorum_guard};
 
 /// Maximum time that remaining background work may delay the end of a runtime. Nothing depends on
 /// that work finishing.

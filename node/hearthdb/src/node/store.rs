@@ -7,6 +7,7 @@ use axum::http::HeaderValue;
 use hearthdb_http::routes;
 use hearthdb_raft::{RaftStore, StoreOptions};
 use hearthdb_server::request::admission::AdmissionGate;
+use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearthdb_server::security::Security;
 use hearthdb_server::status::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
@@ -17,9 +18,10 @@ use prometheus::{IntGauge, Opts};
 use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 
+use crate::backups;
 use crate::config::options::NodeOptions;
 use crate::jobs::{leader_clock, members};
-use crate::{backups, quorum_guard, recovery};
+use crate::node::recovery;
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -85,7 +87,7 @@ pub(super) fn publish_store(
             let node = node.ok_or("the node is shutting down")?;
             match &*topic {
                 ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
-                quorum_guard::TOPIC => Ok(quorum_guard::local_state(&node).await.into()),
+                health::READINESS_TOPIC => Ok(health::readiness(&node).await.into()),
                 leader_clock::TOPIC => Ok(leader_clock::local_reading()),
                 members::TOPIC => {
                     let store = node.store.get().ok_or("the node is starting")?;

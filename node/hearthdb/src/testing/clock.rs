@@ -10,8 +10,8 @@ use hearthdb_state::command::reply::Reply;
 use tokio::time::timeout;
 
 use super::{Cluster, TIMEOUT};
-use crate::embedded::Node;
 use crate::error::{NodeError, NodeErrorKind};
+use crate::node::embedded::Node;
 
 /// Maximum sum of all advances: 100 years, far below the latest time that a key or a schedule can have.
 const SHIFT_MS_MAX: u64 = 100 * 365 * 24 * 3600 * 1000;

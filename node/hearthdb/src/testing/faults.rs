@@ -6,7 +6,7 @@ use tokio::runtime::Handle;
 
 use super::Cluster;
 use super::network::node_name;
-use crate::embedded::Node;
+use crate::node::embedded::Node;
 
 /// A worker thread that runs no task until this is dropped.
 pub(super) struct BlockedWorker {

@@ -25,8 +25,8 @@ use self::network::{Network, Port, Relay, node_name};
 use crate::app::App;
 use crate::config::builder::Config;
 use crate::config::options::NodeOptions;
-use crate::embedded::Node;
 use crate::error::{NodeError, NodeErrorKind};
+use crate::node::embedded::Node;
 
 /// Maximum time to wait for a leader, generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -7,6 +7,12 @@ use std::time::Duration;
 use crate::request::node_state::NodeState;
 use crate::status::application_health::ApplicationState;
 
+/// The topic of the query that [`readiness`] responds to.
+pub const READINESS_TOPIC: &str = "readiness";
+pub const READY: &str = "ready";
+pub const STOPPING: &str = "stopping";
+pub const UNREADY: &str = "unready";
+
 /// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`application_check`].
 pub const CHECK_NAMES: [&str; 10] = [
     "running",
@@ -94,6 +100,16 @@ pub async fn ready_checks(node: &NodeState) -> Vec<Check> {
 pub async fn unready_reason(node: &NodeState, excluded: &[&str]) -> Option<String> {
     let checks = ready_checks(node).await.into_iter();
     checks.filter(|(name, _)| !excluded.contains(name)).find_map(|(_, result)| result.err())
+}
+
+/// Returns this node's state as a member, for a voter that is about to stop or to run a job.
+pub async fn readiness(node: &NodeState) -> &'static str {
+    match unready_reason(node, &["running", "disk"]).await {
+        // An operator who restarts a broken node does not mean to stop the cluster.
+        Some(_) => UNREADY,
+        None if node.is_stopping() => STOPPING,
+        None => READY,
+    }
 }
 
 /// Returns the result of every readiness check, as in `/readyz?verbose`.

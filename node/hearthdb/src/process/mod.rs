@@ -1,5 +1,7 @@
 //! The process of [`App::main`]: its command line, signals, log and exit status.
 
+mod reaper;
+
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -16,9 +18,9 @@ use crate::app::App;
 use crate::command_line::{self, Action};
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
+use crate::dev;
 use crate::error::format_error_chain;
-use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
-use crate::{dev, reaper, recovery};
+use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT, recovery};
 
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.

@@ -7,29 +7,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use hearthdb_server::request::health;
+use hearthdb_server::request::health::{self, READINESS_TOPIC, READY, STOPPING, UNREADY};
 use hearthdb_server::request::node_state::NodeState;
 use tokio::time::{Instant, sleep};
 
-/// The topic of the query that [`local_state`] responds to.
-pub(crate) const TOPIC: &str = "readiness";
-pub(crate) const READY: &str = "ready";
-const STOPPING: &str = "stopping";
-const UNREADY: &str = "unready";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a node that is not ready itself stops, because it keeps no quorum alive.
 const UNREADY_TIMEOUT: Duration = Duration::from_secs(15);
-
-/// Returns this node's state, for a voter that is about to stop.
-pub(crate) async fn local_state(node: &NodeState) -> &'static str {
-    match health::unready_reason(node, &["running", "disk"]).await {
-        // An operator who restarts a broken node does not mean to stop the cluster.
-        Some(_) => UNREADY,
-        None if node.is_stopping() => STOPPING,
-        None => READY,
-    }
-}
 
 /// Waits for at most `timeout` until the quorum does not depend on this node.
 pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
@@ -39,7 +24,8 @@ pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
         let members = store.local_members().into_iter().filter(|(_, _, is_voter)| *is_voter);
         let (own, others): (Vec<_>, Vec<_>) =
             members.map(|(id, ..)| id).partition(|id| *id == store.identity().node_id);
-        let query = |id: &u64| store.query_member(*id, TOPIC, Bytes::new(), QUERY_TIMEOUT);
+        let query =
+            |id: &u64| store.query_member(*id, READINESS_TOPIC, Bytes::new(), QUERY_TIMEOUT);
         let responses = join_all(others.iter().map(query)).await.into_iter();
         let states = responses.map(|response| response.unwrap_or_else(|_| UNREADY.into()));
         if own.is_empty() || !is_needed(&Vec::from_iter(states)) {
@@ -51,7 +37,7 @@ pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
                 "the quorum depends on this node; waiting for the other voters"
             );
         }
-        if local_state(node).await != UNREADY {
+        if health::readiness(node).await != UNREADY {
             last_ready = Instant::now();
         }
         sleep(POLL_INTERVAL).await;
