@@ -29,8 +29,6 @@
 //!
 //! **Known shortcoming.** Singletons and fresh jobs can still crash one voter after another. Only the setting
 //! `no_jobs` on every voter excludes that.
-//!
-//! These modules and `app` import each other, so that each method of `App` is beside its implementation.
 
 pub(crate) mod leader_clock;
 pub(crate) mod members;
@@ -56,11 +54,10 @@ use hearthdb_store::Store;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::app::App;
 use crate::config::options::NodeOptions;
-use crate::jobs::schedule::ScheduleRunner;
+use crate::jobs::schedule::{ScheduleDeclaration, ScheduleRunner};
 use crate::jobs::singleton::Singleton;
-use crate::jobs::worker::Worker;
+use crate::jobs::worker::{Worker, WorkerDeclaration};
 
 /// Maximum time for which an interrupted queue or singleton waits for a spare voter.
 const SPARE_WAIT_MS_MAX: u64 = 30_000;
@@ -68,6 +65,14 @@ const SPARE_WAIT_MS_MAX: u64 = 30_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The delay after a failure of the store.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The jobs that an application declares.
+#[derive(Default)]
+pub(crate) struct JobDeclarations {
+    pub(crate) singletons: Vec<Singleton>,
+    pub(crate) workers: Vec<WorkerDeclaration>,
+    pub(crate) schedules: Vec<ScheduleDeclaration>,
+}
 
 /// The valid declarations of an application, until the store is open.
 pub(crate) struct Jobs {
@@ -77,17 +82,13 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    /// Takes the declarations from `app`, and validates them.
     pub(crate) fn prepare(
-        app: &mut App,
+        JobDeclarations { mut singletons, workers, schedules }: JobDeclarations,
         node: &NodeState,
         options: &NodeOptions,
     ) -> anyhow::Result<Self> {
-        let mut singletons = std::mem::take(&mut app.singletons);
         singleton::validate(&singletons)?;
-        let workers = std::mem::take(&mut app.workers);
         let mut workers = Worker::prepare(workers, &node.registry, options.shutdown_timeout)?;
-        let schedules = std::mem::take(&mut app.schedules);
         let schedules = ScheduleRunner::prepare(schedules, &options.store.clock_shift)?;
         // Such a node does not know the jobs of its application.
         if !options.is_store_only {

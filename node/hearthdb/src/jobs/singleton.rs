@@ -4,14 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_model::limits::NAME_BYTES_MAX;
 use hearthdb_store::Store;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::app::App;
 use crate::jobs::members::can_lose_this_node;
 use crate::jobs::session::{CLOSE_TIMEOUT, LEASE};
 use crate::jobs::tenure::{HolderRecord, RECORDS, Tenure};
@@ -26,58 +24,10 @@ const BACKOFF_MS_MAX: u64 = 600_000;
 
 type Start = dyn Fn(Store) -> BoxFuture<'static, hearthdb_store::Result<()>> + Send + Sync;
 
-/// The arguments of [`App::singleton`].
+/// The arguments of [`App::singleton`](crate::App::singleton).
 pub(crate) struct Singleton {
-    pub(super) lock: String,
-    start: Arc<Start>,
-}
-
-impl App {
-    /// Adds a job that runs on one node at a time, typically as an endless loop.
-    ///
-    /// **Only one instance can commit.** The job holds the lock `APPLICATION/NAME`, and every write
-    /// through its [`Store`] requires that lock. A node that is paused or cut off loses the lock
-    /// after five seconds with a leader, and another takes over. The old instance is dropped as
-    /// soon as it can be, and until then its writes fail with
-    /// [`Code::LockLost`](crate::Code::LockLost). Its other effects, such as sending mail, are not
-    /// prevented. A new instance sees every write of the earlier ones, so keep the job's progress in
-    /// the store.
-    ///
-    /// No client can take or release the lock. The job also starts on a full store, where it can delete
-    /// data. `hearth status` shows the node that runs it.
-    ///
-    /// After an error or a panic, the job starts again on some node, with a delay of up to 30
-    /// seconds. After it returns `Ok`, it starts again only when another node takes over.
-    ///
-    /// If its node dies, the job may be the cause. The next voter therefore waits for up to 30 seconds,
-    /// until the quorum could survive its own death. If that keeps happening, the job also backs off, up
-    /// to ten minutes. See `docs/concepts/queues.md`.
-    ///
-    /// ```
-    /// use std::time::Duration;
-    ///
-    /// use hearth::{App, Key};
-    ///
-    /// let app = App::new("clock", "1.0.0").singleton("tick", async |store| {
-    ///     loop {
-    ///         store.add(Key::new("ticks"), 1).await?;
-    ///         tokio::time::sleep(Duration::from_secs(60)).await;
-    ///     }
-    /// });
-    /// ```
-    pub fn singleton<F>(
-        mut self,
-        name: &'static str,
-        job: impl Fn(Store) -> F + Send + Sync + 'static,
-    ) -> Self
-    where
-        F: Future<Output = hearthdb_store::Result<()>> + Send + 'static,
-    {
-        let start = move |store| job(store).boxed();
-        let lock = format!("{}/{name}", self.program.name);
-        self.singletons.push(Singleton { lock, start: Arc::new(start) });
-        self
-    }
+    pub(crate) lock: String,
+    pub(crate) start: Arc<Start>,
 }
 
 pub(super) fn validate(singletons: &[Singleton]) -> anyhow::Result<()> {

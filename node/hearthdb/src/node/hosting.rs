@@ -110,7 +110,7 @@ impl Application {
                 && app.program.has_listener() == self.socket.is_some(),
             "App::setup, App::dev and App::single_address must not be called within a setup"
         );
-        self.jobs = Some(Jobs::prepare(&mut app, state, options)?);
+        self.jobs = Some(Jobs::prepare(app.jobs, state, options)?);
         if let Some(json) = app.openapi {
             serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
             state.application_openapi.get_or_init(|| json);

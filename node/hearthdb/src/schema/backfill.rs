@@ -43,12 +43,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The arguments of `App::backfill`.
-pub(super) struct BackfillDeclaration {
-    pub(super) name: &'static str,
-    pub(super) table: TableDeclaration,
-    pub(super) backfill: Arc<dyn Backfill>,
+pub(crate) struct BackfillDeclaration {
+    pub(crate) name: &'static str,
+    pub(crate) table: TableDeclaration,
+    pub(crate) backfill: Arc<dyn Backfill>,
     /// Of its condition and its closure.
-    pub(super) type_id: TypeId,
+    pub(crate) type_id: TypeId,
 }
 
 impl BackfillDeclaration {

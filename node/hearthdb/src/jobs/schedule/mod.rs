@@ -11,19 +11,15 @@
 pub(super) mod cursor;
 pub(crate) mod slots;
 
-use std::borrow::Borrow;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use hearthdb_raft::ClockShift;
 use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
-use hearthdb_store::{Code, Queue, Result};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
+use hearthdb_store::{Code, Result};
 use tokio::time::timeout;
 
-use crate::app::App;
 use crate::jobs::JobHost;
 use crate::jobs::leader_clock::{LeaderClock, READING_TTL, SLEEP_MAX};
 use crate::jobs::members::query_members;
@@ -33,56 +29,12 @@ use crate::jobs::schedule::slots::{Schedule, Slots};
 /// A cursor that is further ahead of the leader's clock causes a warning.
 const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
-/// The arguments of [`App::schedule`].
+/// The arguments of [`App::schedule`](crate::App::schedule).
 pub(crate) struct ScheduleDeclaration {
-    name: &'static str,
-    schedule: Schedule,
-    queue: &'static str,
-    payload: Result<Bytes>,
-}
-
-impl App {
-    /// Enqueues a job with `payload` at each slot of `schedule`, by the leader's wall clock.
-    ///
-    /// ```no_run
-    /// use hearth::{App, Job, Queue, Result, Schedule};
-    ///
-    /// const REPORTS: Queue<String> = Queue::new("reports");
-    ///
-    /// async fn report(job: Job, kind: String) -> Result<()> {
-    ///     println!("the {kind} report of {:?}", job.scheduled_at());
-    ///     Ok(())
-    /// }
-    ///
-    /// let mornings = Schedule::cron("30 6 * * *", "Europe/Berlin");
-    /// let app = App::new("shop", "1.0.0")
-    ///     .worker(REPORTS, 4, report)
-    ///     .schedule("daily-sales", mornings, REPORTS, "sales");
-    /// ```
-    ///
-    /// A slot has at most one job, whose ID depends only on `name` and the slot. If slots were missed,
-    /// as while the cluster was down, the latest gets a job. The jobs of a schedule share a
-    /// [key](crate::request::Enqueue::key), so they never overlap, and each replaces one that still waits.
-    /// A new or changed schedule begins with its next slot, and one that no node declares ends.
-    ///
-    /// The node does not start if `schedule` is invalid, or `name` is not unique. Like that of a queue,
-    /// it has 1 to 64 ASCII letters, digits, `-`, `_` and `.`.
-    pub fn schedule<T, V>(
-        mut self,
-        name: &'static str,
-        schedule: Schedule,
-        queue: Queue<T>,
-        payload: &V,
-    ) -> Self
-    where
-        T: Borrow<V> + DeserializeOwned,
-        V: Serialize + ?Sized,
-    {
-        let payload = queue.encode(payload);
-        let queue = queue.options().name;
-        self.schedules.push(ScheduleDeclaration { name, schedule, queue, payload });
-        self
-    }
+    pub(crate) name: &'static str,
+    pub(crate) schedule: Schedule,
+    pub(crate) queue: &'static str,
+    pub(crate) payload: Result<Bytes>,
 }
 
 /// A valid schedule on this node.

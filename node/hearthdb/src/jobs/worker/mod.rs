@@ -24,21 +24,17 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use axum::BoxError;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_monitoring::metrics::counter_vec;
 use hearthdb_server::status::application_health::ApplicationState;
 use hearthdb_server::status::jobs::state_range;
-use hearthdb_store::Queue;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobState, QueueKeys};
 use prometheus::{IntCounterVec, Registry};
-use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::app::App;
 use crate::jobs::session::LEASE;
 use crate::jobs::tenure::{HolderRecord, RECORDS, Tenure};
 use crate::jobs::worker::dispatcher::Dispatcher;
@@ -52,62 +48,14 @@ const RECORDING_TIME_MAX: Duration = Duration::from_secs(4);
 const SHUTDOWN_RECORD_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Decodes a payload, and calls the application's function.
-type Handler =
+pub(crate) type Handler =
     dyn Fn(Job, &str) -> serde_json::Result<BoxFuture<'static, Result<(), BoxError>>> + Send + Sync;
 
-/// The arguments of [`App::worker`].
+/// The arguments of [`App::worker`](crate::App::worker).
 pub(crate) struct WorkerDeclaration {
-    queue: QueueOptions,
-    concurrency: usize,
-    handler: Arc<Handler>,
-}
-
-impl App {
-    /// Runs the jobs of `queue` in the order of their due times, at most `concurrency` at once. One
-    /// node does that for the whole cluster, and another takes over if it stops or fails.
-    ///
-    /// A job is complete when [`Job::transact`] commits, or `handler` returns `Ok`. After an error, a
-    /// panic, a timeout or a crash, it runs again, until it has no [attempts](Queue::attempts) left.
-    /// So **`Job::transact` commits once, but any other effect may be repeated.**
-    ///
-    /// The jobs that were running on a node that dies may be the cause. They wait until the quorum could
-    /// survive another death, and fail after three such interruptions. See `docs/concepts/queues.md`.
-    ///
-    /// ```no_run
-    /// use hearth::{App, Job, Queue, Result, Table};
-    ///
-    /// const MAIL: Queue<String> = Queue::new("mail").attempts(5);
-    /// const SENT: Table<i64> = Table::new("sent/");
-    ///
-    /// async fn mail(job: Job, address: String) -> Result<()> {
-    ///     println!("Message-ID: {}\nTo: {address}", job.id());
-    ///     job.transact(async |tx| Ok(tx.add(SENT.key(&address), 1))).await
-    /// }
-    ///
-    /// let app = App::new("shop", "1.0.0").worker(MAIL, 16, mail);
-    /// ```
-    ///
-    /// To pass state, use a closure: `move |job, address| mail(client.clone(), job, address)`.
-    ///
-    /// The node does not start if a queue has two workers, or `concurrency` is not from 1 to 1,024.
-    pub fn worker<T, F, E>(
-        mut self,
-        queue: Queue<T>,
-        concurrency: usize,
-        handler: impl Fn(Job, T) -> F + Send + Sync + 'static,
-    ) -> Self
-    where
-        T: DeserializeOwned,
-        F: Future<Output = Result<(), E>> + Send + 'static,
-        E: Into<BoxError>,
-    {
-        let handler: Arc<Handler> = Arc::new(move |job, payload| {
-            let attempt = handler(job, serde_json::from_str(payload)?);
-            Ok(async move { attempt.await.map_err(E::into) }.boxed())
-        });
-        self.workers.push(WorkerDeclaration { queue: queue.options(), concurrency, handler });
-        self
-    }
+    pub(crate) queue: QueueOptions,
+    pub(crate) concurrency: usize,
+    pub(crate) handler: Arc<Handler>,
 }
 
 /// The worker of one queue on this node.

@@ -1,5 +1,8 @@
 //! The builder of an application.
 
+mod jobs;
+mod tables;
+
 use std::any::Any;
 use std::convert::Infallible;
 use std::{fmt, io};
@@ -15,9 +18,7 @@ use tower::Service;
 use crate::config::program::{ApplicationSettings, Program};
 use crate::context::Context;
 use crate::dev::DevCluster;
-use crate::jobs::schedule::ScheduleDeclaration;
-use crate::jobs::singleton::Singleton;
-use crate::jobs::worker::WorkerDeclaration;
+use crate::jobs::JobDeclarations;
 use crate::schema::Schema;
 use crate::settings::Settings;
 
@@ -50,9 +51,7 @@ pub(crate) const WRONG_SETTINGS: &str = "the settings have another type";
 pub struct App {
     pub(crate) program: Program,
     pub(crate) router: Option<Router>,
-    pub(crate) singletons: Vec<Singleton>,
-    pub(crate) workers: Vec<WorkerDeclaration>,
-    pub(crate) schedules: Vec<ScheduleDeclaration>,
+    pub(crate) jobs: JobDeclarations,
     pub(crate) schema: Schema,
     pub(crate) setup: Option<Setup>,
     pub(crate) shutdown_hooks: Vec<ShutdownHook>,
@@ -76,9 +75,7 @@ impl App {
         Self {
             program: Program::new(name, version),
             router: None,
-            singletons: Vec::new(),
-            workers: Vec::new(),
-            schedules: Vec::new(),
+            jobs: JobDeclarations::default(),
             schema: Schema::default(),
             setup: None,
             shutdown_hooks: Vec::new(),
@@ -252,8 +249,8 @@ impl App {
     /// Returns whether anything runs on the application's runtime, and so can block it.
     pub(crate) fn has_code(&self) -> bool {
         self.program.has_router
-            || !self.singletons.is_empty()
-            || !self.workers.is_empty()
+            || !self.jobs.singletons.is_empty()
+            || !self.jobs.workers.is_empty()
             || !self.schema.is_empty()
     }
 }
