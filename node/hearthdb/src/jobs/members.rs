@@ -61,12 +61,12 @@ impl MemberHealth {
 pub(crate) fn local_report(node: &NodeState, raft: &RaftStore) -> HealthReport {
     HealthReport {
         started_after_crash: raft.started_after_crash(),
-        is_blocked: node.application_health.state() == ApplicationState::Blocked,
+        is_blocked: node.hosted.health.state() == ApplicationState::Blocked,
         is_set_up: health::setup_check(node).is_none(),
         is_learner: is_learner(raft),
-        started_ms: node.jobs.started_ms.get().copied(),
-        job_locks: node.jobs.declared_locks().map(str::to_owned).collect(),
-        schedules: node.jobs.declared().map(|declared| declared.schedules.clone()),
+        started_ms: node.hosted.jobs.started_ms.get().copied(),
+        job_locks: node.hosted.jobs.declared_locks().map(str::to_owned).collect(),
+        schedules: node.hosted.jobs.declared().map(|declared| declared.schedules.clone()),
     }
 }
 

@@ -92,7 +92,7 @@ impl Jobs {
         let schedules = ScheduleRunner::prepare(schedules, &options.store.clock_shift)?;
         // Such a node does not know the jobs of its application.
         if !options.is_store_only {
-            node.jobs.declare(DeclaredJobs {
+            node.hosted.jobs.declare(DeclaredJobs {
                 singleton_locks: singletons
                     .iter()
                     .map(|singleton| singleton.lock.clone())
@@ -135,7 +135,7 @@ impl JobHost {
     }
 
     async fn wait_until_blocked(&self) {
-        self.node.application_health.wait_for(ApplicationState::Blocked).await;
+        self.node.hosted.health.wait_for(ApplicationState::Blocked).await;
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) async fn wait_for_turn(host: &JobHost, lock: &str) -> anyhow::Result<
     let JobHost { node, raft, .. } = host;
     let has_holder = || raft.unchecked_view().job_holding(lock).is_some();
     loop {
-        node.application_health.wait_for(ApplicationState::Running).await;
+        node.hosted.health.wait_for(ApplicationState::Running).await;
         wait_until(raft, lock, || !has_holder()).await?;
         tokio::select! {
             biased;
@@ -66,7 +66,7 @@ async fn wait_until(raft: &RaftStore, lock: &str, holds: impl Fn() -> bool) -> a
 async fn wait_for_others(host: &JobHost, lock: &str) -> anyhow::Result<()> {
     let previous = HolderRecord::read(&host.store(None), lock).await?.holder_started_ms;
     let members = query_members(&host.raft).await;
-    let position = host.node.jobs.declared_locks().position(|declared| declared == lock);
+    let position = host.node.hosted.jobs.declared_locks().position(|declared| declared == lock);
     let ranking = rank(&members, lock, position.unwrap_or(0), previous);
     let ahead = ranking.iter().take_while(|name| **name != host.node.name).count();
     sleep(RANK_DELAY.saturating_mul(ahead.try_into().unwrap_or(u32::MAX))).await;

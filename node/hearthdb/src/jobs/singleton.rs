@@ -72,7 +72,7 @@ impl Singleton {
                     if started.elapsed() > 4 * ERROR_DELAY_MAX {
                         error_delay = ERROR_DELAY_MIN;
                     }
-                    host.node.jobs.count_failure(job);
+                    host.node.hosted.jobs.count_failure(job);
                     tracing::error!(job, error, "the job failed; it will start again");
                     let next = (2 * error_delay).min(ERROR_DELAY_MAX);
                     std::mem::replace(&mut error_delay, next)
@@ -93,8 +93,11 @@ impl Singleton {
         let start = Arc::clone(&self.start);
         let store = tenure.store.clone();
         if let Err(error) =
-            watchdog::run_on_application_runtime(&host.node, async move { start(store).await })
-                .await
+            watchdog::run_on_application_runtime(
+                &host.node.hosted,
+                async move { start(store).await },
+            )
+            .await
         {
             return Ok(error);
         }

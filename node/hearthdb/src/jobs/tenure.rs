@@ -85,7 +85,9 @@ impl Tenure {
                 Err(error) => error,
             };
             // A missing leader is logged elsewhere.
-            if host.raft.leader_id().is_some() && host.node.jobs.log_throttle.should_log(lock) {
+            if host.raft.leader_id().is_some()
+                && host.node.hosted.jobs.log_throttle.should_log(lock)
+            {
                 tracing::warn!(job = lock, "cannot compete for the job; retrying: {error:#}");
             }
             host.stop.cancel(sleep(RETRY_DELAY)).await?;
@@ -99,7 +101,7 @@ impl Tenure {
         // During a rename, the nodes with the old name run the job under another lock.
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         raft.linearizable_view().await?;
-        let started_ms = Some(*node.jobs.started_ms.get_or_init(|| raft.now_ms()));
+        let started_ms = Some(*node.hosted.jobs.started_ms.get_or_init(|| raft.now_ms()));
         placement::wait_for_turn(host, lock).await?;
         let session = Session::open(host).await?;
         let Some(fence) = session.try_lock(lock, &node.name).await? else {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use hearthdb_server::request::hosted::HostedApplication;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::{ApplicationState, Progress};
 use tokio::task::JoinSet;
@@ -33,14 +34,11 @@ pub(super) async fn observe<F: Future>(progress: Progress, task: F) -> F::Output
 
 /// Runs `job` on the application's runtime, and returns its error or panic. Dropping this aborts it.
 pub(super) async fn run_on_application_runtime(
-    node: &NodeState,
+    hosted: &HostedApplication,
     job: impl Future<Output = hearthdb_store::Result<()>> + Send + 'static,
 ) -> Result<(), String> {
     let mut task = JoinSet::new();
-    task.spawn_on(
-        observe(node.application_health.progress.clone(), job),
-        &node.application_runtime,
-    );
+    task.spawn_on(observe(hosted.health.progress.clone(), job), &hosted.runtime);
     match task.join_next().await {
         Some(Ok(result)) => result.map_err(|error| error.to_string()),
         Some(Err(error)) if error.is_panic() => Err(error.to_string()),
@@ -51,10 +49,10 @@ pub(super) async fn run_on_application_runtime(
 
 /// Runs on the node's runtime, until the node stops or the application's setup fails.
 pub(crate) async fn run(node: Arc<NodeState>) {
-    let health = &node.application_health;
+    let health = &node.hosted.health;
     let spawn_probe = || {
         let progress = health.progress.clone();
-        node.application_runtime.spawn(async move { progress.record() })
+        node.hosted.runtime.spawn(async move { progress.record() })
     };
     let mut probe = spawn_probe();
     let mut silent_ticks = 0_u32;

@@ -153,7 +153,7 @@ impl Node {
     /// and so should your program**: if every node exits, nobody can correct the row that the setup
     /// could not read.
     pub async fn ready(&self) -> Result<(), NodeError> {
-        while self.context.state().is_some_and(|it| it.is_setting_up.load(Ordering::Relaxed))
+        while self.context.state().is_some_and(|it| it.hosted.is_setting_up.load(Ordering::Relaxed))
             && self.exit.borrow().is_none()
         {
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -200,8 +200,8 @@ impl Node {
     pub(crate) async fn ready_unless_rows_fail(&self) -> Result<(), NodeError> {
         let current_failure = || {
             let state = self.context.state()?;
-            let index = state.indexes.failure.lock().clone();
-            index.or_else(|| state.table_scans.failure())
+            let index = state.hosted.indexes.failure.lock().clone();
+            index.or_else(|| state.hosted.table_scans.failure())
         };
         let failure = async {
             loop {

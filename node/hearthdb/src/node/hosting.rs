@@ -72,7 +72,7 @@ impl Application {
             }
             return Some(app);
         }
-        state.is_setting_up.store(true, Ordering::Relaxed);
+        state.hosted.is_setting_up.store(true, Ordering::Relaxed);
         // These run even if the setup does not finish.
         self.shutdown_hooks.append(&mut app.shutdown_hooks);
         let schema = app.schema.start(state, &context, &guard);
@@ -88,7 +88,7 @@ impl Application {
             app.schema.admit(&node, guard, skips_row_check).await;
             Ok(app)
         };
-        self.setup.spawn_on(complete, &state.application_runtime);
+        self.setup.spawn_on(complete, &state.hosted.runtime);
         None
     }
 
@@ -113,11 +113,11 @@ impl Application {
         self.jobs = Some(Jobs::prepare(app.jobs, state, options)?);
         if let Some(json) = app.openapi {
             serde_json::from_str::<serde::de::IgnoredAny>(json).context("App::openapi")?;
-            state.application_openapi.get_or_init(|| json);
+            state.hosted.openapi.get_or_init(|| json);
         }
         let router = {
             // This builds the application's layers, which may spawn tasks.
-            let _runtime = state.application_runtime.enter();
+            let _runtime = state.hosted.runtime.enter();
             application::layer(app.router.unwrap_or_default())
         };
         if let Some(shared) = &self.shared_router {
@@ -125,7 +125,7 @@ impl Application {
             shared.get_or_init(|| router.clone());
         }
         let Some(socket) = self.socket.take() else { return Ok(None) };
-        let _runtime = state.application_runtime.enter();
+        let _runtime = state.hosted.runtime.enter();
         let address = socket.local_addr()?;
         let listener = bind::listen(socket)
             .with_context(|| format!("app.listen {address}"))
@@ -161,14 +161,14 @@ impl Application {
         );
         self.socket = None;
         self.jobs = None;
-        state.application_health.set_state(ApplicationState::SetupFailed);
+        state.hosted.health.set_state(ApplicationState::SetupFailed);
     }
 
     /// Runs the shutdown hooks, for at most `timeout` together.
     pub(crate) async fn shut_down(self, state: &NodeState, store: Store, timeout: Duration) {
         let hooks = async {
             for hook in self.shutdown_hooks {
-                let task = state.application_runtime.spawn(hook(store.clone()));
+                let task = state.hosted.runtime.spawn(hook(store.clone()));
                 if let Err(error) = task.await.unwrap_or_else(|panic| Err(panic.into())) {
                     tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));
                 }

@@ -93,7 +93,7 @@ pub(super) fn serve_clients(
     let mut tasks = {
         // The application's code must not run on the threads of consensus.
         let shared = application.shared_router.clone();
-        let _runtime = shared.is_some().then(|| node.application_runtime.enter());
+        let _runtime = shared.is_some().then(|| node.hosted.runtime.enter());
         vec![serve(listeners.http, service(shared, surface)?, client_limit.clone())?]
     };
     let admin_service =

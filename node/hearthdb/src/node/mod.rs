@@ -150,7 +150,7 @@ pub(crate) async fn serve(
         tracing::warn!(
             "store_only is set, so this node runs no setup, routes or jobs, and is not ready"
         );
-        state.application_health.set_state(ApplicationState::StoreOnly);
+        state.hosted.health.set_state(ApplicationState::StoreOnly);
     } else if app.has_code() {
         tokio::spawn(watchdog::run(Arc::clone(&state)));
     }
@@ -262,7 +262,7 @@ impl Serving {
                             self.setup_failure.get_or_init(|| error);
                         }
                     }
-                    state.is_setting_up.store(false, Ordering::Relaxed);
+                    state.hosted.is_setting_up.store(false, Ordering::Relaxed);
                 }
                 Some(reason) = async { Some(store.as_ref()?.wait_for_failure().await) } => {
                     tracing::error!(reason, "the store failed; shutting down");

@@ -94,9 +94,11 @@ pub(super) fn publish_store(
                     Ok(serde_json::json!(members::local_report(&node, store)).to_string().into())
                 }
                 table_scans::TOPIC => {
-                    Ok(serde_json::json!(node.table_scans.list()).to_string().into())
+                    Ok(serde_json::json!(node.hosted.table_scans.list()).to_string().into())
                 }
-                table_scans::STALE_TOPIC => Ok(node.table_scans.is_stale().to_string().into()),
+                table_scans::STALE_TOPIC => {
+                    Ok(node.hosted.table_scans.is_stale().to_string().into())
+                }
                 turns::TOPIC => scheduler.handle_member_request(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
                 backups::TOPIC => {

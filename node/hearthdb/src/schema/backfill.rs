@@ -114,7 +114,7 @@ impl BackfillTask {
             () = guard.wait_until_stale() => {}
             () = self.make_passes() => {}
         }
-        if self.node.table_scans.is_stale() {
+        if self.node.hosted.table_scans.is_stale() {
             self.report.stop();
             self.end_first_pass();
         }
@@ -131,7 +131,7 @@ impl BackfillTask {
         let node = Arc::clone(&self.node);
         let raft = scan::wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
-        while !node.is_stopping() && !node.table_scans.is_stale() {
+        while !node.is_stopping() && !node.hosted.table_scans.is_stale() {
             let Err(error) = self.watch_and_scan(raft).await else { continue };
             if !node.is_stopping() && log_throttle.should_log(self.name) {
                 tracing::warn!(backfill = self.name, "the backfill starts a new pass: {error:#}");

@@ -59,7 +59,7 @@ impl ReleaseGuard {
     /// so until a restart, even if the key is deleted.
     pub(super) async fn check(&self) -> Result<bool> {
         let Some(node) = self.node.upgrade().filter(|_| !self.is_forced) else { return Ok(false) };
-        if node.table_scans.is_stale() {
+        if node.hosted.table_scans.is_stale() {
             return Ok(true);
         }
         let mut newer = Vec::new();
@@ -71,7 +71,7 @@ impl ReleaseGuard {
                 return Ok(false);
             }
         }
-        if node.table_scans.mark_stale() {
+        if node.hosted.table_scans.mark_stale() {
             tracing::warn!(
                 version = self.version,
                 newer_versions = newer.len(),

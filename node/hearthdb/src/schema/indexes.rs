@@ -82,7 +82,7 @@ impl Builds {
                     index.advance(&self.node, &self.rows, store).await;
                 }
                 let failure = self.indexes.iter().find_map(|index| index.failure.clone());
-                *self.node.indexes.failure.lock() = failure;
+                *self.node.hosted.indexes.failure.lock() = failure;
                 let view = store.unchecked_view();
                 if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
                     return;
@@ -229,7 +229,7 @@ impl Build {
             }
         };
         self.publish(node, &violations);
-        node.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
+        node.hosted.indexes.set_violating_rows(&self.declaration.definition, violations.keys);
     }
 
     /// Shows the rows in the status and the metrics. The cluster may not know the index yet.

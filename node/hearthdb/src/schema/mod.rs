@@ -103,7 +103,7 @@ impl Schema {
         for (position, step) in self.steps.iter().enumerate().skip(self.started_steps) {
             match step {
                 Step::Index(Ok(index)) => {
-                    if node.indexes.insert(index) {
+                    if node.hosted.indexes.insert(index) {
                         builds.add(index.clone());
                     }
                 }

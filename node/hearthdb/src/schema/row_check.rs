@@ -31,7 +31,7 @@ pub(super) async fn wait_until_passed(
         match check.run().await {
             Ok(lines) if lines.is_empty() => {
                 tracing::info!(took = ?started.elapsed(), "this release can read its tables");
-                return node.table_scans.set_failure(None);
+                return node.hosted.table_scans.set_failure(None);
             }
             Ok(lines) => record_failure(node, &lines),
             Err(error) => tracing::warn!(%error, "the row check is delayed"),
@@ -47,11 +47,11 @@ fn record_failure(node: &NodeState, lines: &[String]) {
                    Option or give it #[serde(default)]. If the rows are wrong, correct them, and this \
                    node continues. See the runbook of the alert HearthRowCheckFailed";
     let failure = Some([summary, &lines.join("\n")].join("\n"));
-    if node.table_scans.failure() != failure {
+    if node.hosted.table_scans.failure() != failure {
         tracing::error!("{summary}");
         // One message would be truncated.
         lines.iter().for_each(|line| tracing::error!("{line}"));
-        node.table_scans.set_failure(failure);
+        node.hosted.table_scans.set_failure(failure);
     }
 }
 
@@ -76,7 +76,7 @@ impl RowCheck<'_> {
             }
         }
         if lines.is_empty() {
-            for backfill in self.node.table_scans.list() {
+            for backfill in self.node.hosted.table_scans.list() {
                 lines.extend(summarize(&backfill));
                 let rows = backfill.failures.iter();
                 lines.extend(rows.map(|row| format!("{:?}: {}", row.key, row.error)));
@@ -92,7 +92,7 @@ impl RowCheck<'_> {
         let test = |key: &str, json: &[u8]| check_row(&tables, &indexes, key, json);
         let mut report = Report::new(self.node, prefix, None);
         let mut pass = Pass::begin(self.raft, &mut report.status)?;
-        let is_repeated = self.node.table_scans.failure().is_some();
+        let is_repeated = self.node.hosted.table_scans.failure().is_some();
         while let Some(page) = pass.next_page(self.raft, &mut report.status)? {
             // The status keeps the failed rows of the previous attempt, until this one has a result.
             if !is_repeated {

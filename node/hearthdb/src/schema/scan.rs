@@ -212,7 +212,7 @@ impl Report {
         };
         self.status.failures = self.failures.iter().take(LISTED_ROWS_MAX).map(failure).collect();
         self.status.rows_failed = self.failures.len() as u64 + self.forgotten_failures;
-        self.node.table_scans.publish(&self.status);
+        self.node.hosted.table_scans.publish(&self.status);
     }
 
     /// Publishes that a backfill has ended. Nothing would retry its failed rows, so it forgets them.
@@ -228,7 +228,7 @@ impl Report {
     pub(super) fn end_check(&mut self) {
         self.status.state = TableScanState::Failed;
         if self.failures.is_empty() {
-            self.node.table_scans.remove(&self.status);
+            self.node.hosted.table_scans.remove(&self.status);
         } else {
             self.publish();
         }

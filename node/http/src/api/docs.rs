@@ -36,7 +36,7 @@ pub(crate) async fn document(
     let json = match node.openapi.get() {
         Some(json) => json,
         None => {
-            let application = node.application_openapi.get().copied();
+            let application = node.hosted.openapi.get().copied();
             let json = openapi::document(application, node.access.is_configured);
             let json = json.map_err(|error| Problem::serialization_failed(&error))?;
             // The setup may still add to it.

@@ -131,7 +131,7 @@ impl Exchange {
         let (node, started) = (&self.connection.server.node, Instant::now());
         let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
         let handler = poll_fn(|context| {
-            node.application_health.progress.record();
+            node.hosted.health.progress.record();
             handler.poll_unpin(context)
         });
         let handler = Arc::clone(&self.store).scope(AssertUnwindSafe(handler).catch_unwind());

@@ -250,7 +250,7 @@ impl Caller {
         // The state machine does not know the lock of a job that is between two runs.
         if let Op::AcquireLock { lock, .. } = op
             && !submitter.is_application()
-            && self.node.jobs.declared_locks().any(|declared| declared == lock)
+            && self.node.hosted.jobs.declared_locks().any(|declared| declared == lock)
         {
             return Err(Rejection::ReservedForJob.into());
         }

@@ -30,7 +30,7 @@ pub const CHECK_NAMES: [&str; 10] = [
 /// Returns a failing check if this node should get no requests for the application. It is not one of
 /// the [`ready_checks`], because the node is a healthy member meanwhile.
 pub fn application_check(node: &NodeState) -> Option<Check> {
-    let health = &node.application_health;
+    let health = &node.hosted.health;
     let is_withdrawn = health.state() == ApplicationState::Blocked
         && health.has_substitute.load(Ordering::Relaxed);
     let reason = "the application's threads are blocked. See this node's log";
@@ -40,18 +40,18 @@ pub fn application_check(node: &NodeState) -> Option<Check> {
 /// Returns a failing check until the application's setup has succeeded. The probes are public, so it
 /// omits the setup's error, which may name a row.
 pub fn setup_check(node: &NodeState) -> Option<Check> {
-    let reason = match node.application_health.state() {
+    let reason = match node.hosted.health.state() {
         ApplicationState::SetupFailed => {
             "the application's setup failed. See this node's log, correct the cause, and restart the \
              node"
                 .to_owned()
         }
         ApplicationState::StoreOnly => "store_only is set, so the application is off".to_owned(),
-        _ if !node.is_setting_up.load(Ordering::Relaxed) => return None,
+        _ if !node.hosted.is_setting_up.load(Ordering::Relaxed) => return None,
         _ => {
             let store = node.store.get();
-            let index = store.and_then(|it| node.indexes.unready_reason(&it.unchecked_view()));
-            let reason = index.or_else(|| node.table_scans.unready_reason());
+            let index = store.and_then(|it| node.hosted.indexes.unready_reason(&it.unchecked_view()));
+            let reason = index.or_else(|| node.hosted.table_scans.unready_reason());
             reason.unwrap_or_else(|| "the application's setup has not finished".to_owned())
         }
     };

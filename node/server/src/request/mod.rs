@@ -21,6 +21,7 @@ pub mod declared_indexes;
 pub mod denials;
 pub mod diagnostics;
 pub mod health;
+pub mod hosted;
 mod log_readers;
 pub mod metrics;
 pub mod node_state;

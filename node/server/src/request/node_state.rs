@@ -24,19 +24,16 @@ use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
-use crate::request::declared_indexes::DeclaredIndexes;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
+use crate::request::hosted::HostedApplication;
 use crate::request::log_readers::LogReaders;
 use crate::request::metrics::HttpMetrics;
 use crate::request::problem::{Code, Problem};
 use crate::request::store_cell::StoreCell;
 use crate::request::streams::Streams;
-use crate::status::application_health::ApplicationHealth;
 use crate::status::backups::BackupTracker;
 use crate::status::cluster_state::ClusterState;
-use crate::status::jobs::Jobs;
-use crate::status::table_scans::TableScans;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
 pub const ETCD_URL_TOPIC: &str = "etcd_url";
@@ -80,7 +77,14 @@ pub struct Hosting {
     pub is_compute_only: bool,
 }
 
-/// State shared by all handlers.
+/// The counters and the limits of the audit log.
+pub(crate) struct AuditState {
+    pub(crate) log_readers: LogReaders,
+    pub(crate) denial_limiter: DenialLimiter,
+    pub(crate) denial_counter: DenialCounter,
+}
+
+/// State shared by all handlers. A function that needs one part of it takes that part.
 pub struct NodeState {
     /// This node's name, for `Hearth-Node`.
     pub name: String,
@@ -91,9 +95,7 @@ pub struct NodeState {
     /// The advertised URL of the etcd API, set at startup if it is enabled.
     pub etcd_url: OnceLock<String>,
     pub cluster_state: ClusterState,
-    pub(crate) log_readers: LogReaders,
-    pub(crate) denial_limiter: DenialLimiter,
-    pub(crate) denial_counter: DenialCounter,
+    pub(crate) audit: AuditState,
     token_expiry: IntGaugeVec,
     scrape_lock: Mutex<()>,
     /// Set once shutdown has been requested.
@@ -104,21 +106,11 @@ pub struct NodeState {
     /// The same rights for its public routes, whose clients must not exhaust the budgets of its
     /// jobs.
     pub public: Authorization,
-    /// See [`Hosting`].
-    pub application_runtime: Handle,
-    /// Whether the application's setup, or the preparation of its tables, has yet to finish.
-    pub is_setting_up: AtomicBool,
-    pub application_health: ApplicationHealth,
-    pub indexes: DeclaredIndexes,
-    pub table_scans: TableScans,
-    /// The application's part of the OpenAPI document, set at startup if it has one.
-    pub application_openapi: OnceLock<&'static str>,
+    pub hosted: HostedApplication,
     /// The OpenAPI document, once it has been requested.
     pub openapi: OnceLock<bytes::Bytes>,
     /// Detects ongoing writes, which take priority over compute requests.
     write_activity: WriteActivity,
-    /// The application's singletons and queues.
-    pub jobs: Jobs,
     /// The open watch streams.
     pub streams: Streams,
     /// The diagnostic data that this node provides about itself.
@@ -157,9 +149,11 @@ impl NodeState {
             cluster_id: OnceLock::new(),
             etcd_url: OnceLock::new(),
             cluster_state: ClusterState::default(),
-            log_readers: LogReaders::default(),
-            denial_limiter: DenialLimiter::default(),
-            denial_counter: DenialCounter::register(&registry)?,
+            audit: AuditState {
+                log_readers: LogReaders::default(),
+                denial_limiter: DenialLimiter::default(),
+                denial_counter: DenialCounter::register(&registry)?,
+            },
             token_expiry,
             scrape_lock: Mutex::default(),
             stopping: AtomicBool::new(false),
@@ -168,15 +162,9 @@ impl NodeState {
                 hearthdb_state::command::principal::APPLICATION_PRINCIPAL,
             ),
             public: Authorization::application("(public)"),
-            application_runtime: hosting.runtime,
-            is_setting_up: AtomicBool::new(false),
-            application_health: ApplicationHealth::register(&registry)?,
-            indexes: DeclaredIndexes::default(),
-            table_scans: TableScans::register(&registry)?,
-            application_openapi: OnceLock::new(),
+            hosted: HostedApplication::register(hosting.runtime, &registry)?,
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
-            jobs: Jobs::register(&registry)?,
             streams,
             diagnostics,
             registry,
@@ -209,7 +197,7 @@ impl NodeState {
             store.refresh_metrics();
             self.http_metrics.update_gauges(store);
             self.update_token_expiry(store);
-            self.jobs.update_gauges(store, &self.name);
+            self.hosted.jobs.update_gauges(store, &self.name);
         }
         registry::encode(&self.registry)
     }

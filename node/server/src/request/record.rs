@@ -129,7 +129,7 @@ impl<'a> RequestRecord<'a> {
     /// stream may be denied after its request has finished.
     pub fn audit_outcome(&self, node: &NodeState, completion: Completion<'_>) {
         let Completion { status, code, reason, .. } = completion;
-        node.denial_counter.record(code, reason);
+        node.audit.denial_counter.record(code, reason);
         let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
         if let Some(object) = self.take_audit_object() {
             if status.is_success() && self.is_repeated_log_read(node) {
@@ -143,7 +143,7 @@ impl<'a> RequestRecord<'a> {
             };
             self.log_audit(Some(&object), result, Some(status), is_denied.then_some(reason), None);
         } else if (is_denied || code == Some(Code::TooManyAttempts))
-            && let Some(suppressed) = node.denial_limiter.admit(Instant::now())
+            && let Some(suppressed) = node.audit.denial_limiter.admit(Instant::now())
         {
             let suppressed = Some(suppressed).filter(|count| *count > 0);
             self.log_audit(None, "denied", Some(status), Some(reason), suppressed);
@@ -154,7 +154,11 @@ impl<'a> RequestRecord<'a> {
         let identity = self.identity.lock().clone();
         let name = identity.as_ref().and_then(|identity| identity.principal.name());
         (self.method, self.route) == ("GET", log_readers::ROUTE)
-            && node.log_readers.is_repeat(name.unwrap_or_default(), self.address, Instant::now())
+            && node.audit.log_readers.is_repeat(
+                name.unwrap_or_default(),
+                self.address,
+                Instant::now(),
+            )
     }
 
     fn take_audit_object(&self) -> Option<String> {

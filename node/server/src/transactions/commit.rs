@@ -51,7 +51,7 @@ async fn check_and_send(
     if attempt.store.is_backfill {
         let store = attempt.caller.store().await?;
         for (key, json) in puts(&commit) {
-            attempt.caller.node.indexes.check_backfill_put(store, key, json)?;
+            attempt.caller.node.hosted.indexes.check_backfill_put(store, key, json)?;
         }
     } else if attempt.awaits_indexes.load(Ordering::Relaxed)
         || check_indexes(&attempt.caller, &commit).await.is_err()
@@ -104,7 +104,7 @@ async fn authorize(caller: &mut Caller, commit: &Commit) -> Result<(), Problem> 
 /// Fails if a row would be missing from a declared index, or escape a unique one.
 async fn check_indexes(caller: &Caller, commit: &Commit) -> Result<(), Problem> {
     let store = caller.store().await?;
-    puts(commit).try_for_each(|(key, json)| caller.node.indexes.check_put(store, key, json))
+    puts(commit).try_for_each(|(key, json)| caller.node.hosted.indexes.check_put(store, key, json))
 }
 
 fn puts(commit: &Commit) -> impl Iterator<Item = (&str, &[u8])> {

@@ -17,7 +17,9 @@ use crate::request::problem::{Code, Outcome, Problem};
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 fn is_setting_up(node: &NodeState) -> bool {
-    node.is_setting_up.load(Ordering::Relaxed) && !node.is_stopping() && !node.store.is_compute_only
+    node.hosted.is_setting_up.load(Ordering::Relaxed)
+        && !node.is_stopping()
+        && !node.store.is_compute_only
 }
 
 /// During the setup, waits until the store is open.
@@ -53,7 +55,7 @@ where
 
 /// Returns whether the setup is running, and one of its indexes is not ready in `view`.
 pub(super) fn needs_indexes(node: &NodeState, view: &State) -> bool {
-    is_setting_up(node) && node.indexes.is_pending(view)
+    is_setting_up(node) && node.hosted.indexes.is_pending(view)
 }
 
 /// During the setup, waits until the declared indexes are ready, as after a drop.

@@ -30,9 +30,9 @@ impl LocalStore {
         caller.authorize_update("key", &KeyRange::single(key)).await?;
         if let Write::Put { value, .. } = &write {
             let store = caller.store().await?;
-            if node.indexes.check_put(store, key, value).is_err() {
+            if node.hosted.indexes.check_put(store, key, value).is_err() {
                 setup::wait_for_indexes(node).await;
-                node.indexes.check_put(store, key, value)?;
+                node.hosted.indexes.check_put(store, key, value)?;
             }
             caller.pace(Cost::of_bytes(value.len())).await?;
         }

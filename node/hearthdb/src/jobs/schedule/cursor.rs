@@ -62,7 +62,7 @@ pub(in crate::jobs) async fn supervise(host: JobHost) {
                 overdue_ms: cursor.next_slot_ms.map_or(0, |next_ms| now_ms.saturating_sub(next_ms)),
                 ahead_ms: cursor.slot_ms.saturating_sub(now_ms),
             });
-            *host.node.jobs.schedules.lock() = statuses.collect();
+            *host.node.hosted.jobs.schedules.lock() = statuses.collect();
             sleep(STATUS_INTERVAL).await;
         }
     };
@@ -82,7 +82,7 @@ pub(in crate::jobs) async fn supervise(host: JobHost) {
 /// Deletes the cursors that no member declares, so that a later declaration begins anew. That needs
 /// a restart or a removal of a member. Returns `None` if the store or a member does not respond.
 async fn delete_undeclared(host: &JobHost) -> Option<()> {
-    let Some(own) = host.node.jobs.declared() else { return Some(()) };
+    let Some(own) = host.node.hosted.jobs.declared() else { return Some(()) };
     host.raft.wait_for_leader().await.ok()?;
     host.raft.linearizable_view().await.ok()?;
     let mut cursors = read_cursors(host).await;

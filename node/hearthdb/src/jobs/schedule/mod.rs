@@ -106,7 +106,7 @@ impl ScheduleRunner {
         let since_ms = now_ms.min(*self.ticked_ms.get_or_insert(wall_ms + self.initial_shift_ms));
         let started = tokio::time::Instant::now();
         let cursor_key = CURSORS.key(self.name);
-        let should_log = || host.node.jobs.log_throttle.should_log(cursor_key.as_str());
+        let should_log = || host.node.hosted.jobs.log_throttle.should_log(cursor_key.as_str());
         let cursor_ms = match self.advance_or_stand_by(host, since_ms, now_ms).await {
             Ok(cursor) => cursor.slot_ms,
             Err(error) => {

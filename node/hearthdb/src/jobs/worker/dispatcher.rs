@@ -101,7 +101,7 @@ impl Dispatcher {
             stopped_session: stopped.map(|(holder, _)| holder.session),
             stop: host.stop.clone(),
             turn,
-            progress: host.node.application_health.progress.clone(),
+            progress: host.node.hosted.health.progress.clone(),
             leader_clock: LeaderClock::default(),
             tasks: JoinSet::new(),
             running: HashMap::new(),

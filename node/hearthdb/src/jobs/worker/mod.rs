@@ -167,13 +167,13 @@ impl Worker {
         let (offer, turn) = watch::channel(None);
         let dispatcher = Dispatcher::new(Arc::clone(self), host, tenure, store, turn);
         let ended = tokio::select! {
-            ended = watchdog::run_on_application_runtime(&host.node, dispatcher.run(handed_over)) => ended,
+            ended = watchdog::run_on_application_runtime(&host.node.hosted, dispatcher.run(handed_over)) => ended,
             overrun = self.hand_over(host, tenure, hand_over) => return Err(overrun),
             never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
         };
         ended
             .map_err(|error| anyhow!(error))
-            .inspect_err(|_| host.node.jobs.count_failure(&self.lock()))
+            .inspect_err(|_| host.node.hosted.jobs.count_failure(&self.lock()))
     }
 
     /// Releases the queue once another node should have it. Returns if its attempts must be given up.
@@ -197,7 +197,7 @@ impl Worker {
         // A runtime that makes progress now and then cancels its overdue attempts itself.
         loop {
             host.wait_until_blocked().await;
-            let progress = host.node.application_health.wait_for(ApplicationState::Running);
+            let progress = host.node.hosted.health.wait_for(ApplicationState::Running);
             if timeout(time_max, progress).await.is_err() {
                 return anyhow!("the application is blocked beyond the timeout of {time_max:?}");
             }

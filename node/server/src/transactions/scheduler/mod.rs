@@ -294,7 +294,7 @@ impl Driver {
             }
         };
         // On the handlers' runtime, a slot is passed on without waking another thread.
-        let round = node.application_runtime.spawn(collect).await;
+        let round = node.hosted.runtime.spawn(collect).await;
         Ok(round.map_err(|_| Problem::stopped())?.send().await)
     }
 

@@ -1,0 +1,40 @@
+//! The part of a node's state that belongs to its application.
+
+use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
+
+use prometheus::Registry;
+use tokio::runtime::Handle;
+
+use crate::request::declared_indexes::DeclaredIndexes;
+use crate::status::application_health::ApplicationHealth;
+use crate::status::jobs::Jobs;
+use crate::status::table_scans::TableScans;
+
+/// The application on this node.
+pub struct HostedApplication {
+    /// The runtime of its handlers and jobs.
+    pub runtime: Handle,
+    /// Whether its setup, or the preparation of its tables, has yet to finish.
+    pub is_setting_up: AtomicBool,
+    pub health: ApplicationHealth,
+    pub indexes: DeclaredIndexes,
+    pub table_scans: TableScans,
+    pub jobs: Jobs,
+    /// Its part of the OpenAPI document, set at startup if it has one.
+    pub openapi: OnceLock<&'static str>,
+}
+
+impl HostedApplication {
+    pub(super) fn register(runtime: Handle, registry: &Registry) -> prometheus::Result<Self> {
+        Ok(Self {
+            runtime,
+            is_setting_up: AtomicBool::new(false),
+            health: ApplicationHealth::register(registry)?,
+            indexes: DeclaredIndexes::default(),
+            table_scans: TableScans::register(registry)?,
+            jobs: Jobs::register(registry)?,
+            openapi: OnceLock::new(),
+        })
+    }
+}
