@@ -5,12 +5,14 @@
 //! commit, a state machine built on immutable maps, and a transport with one connection per
 //! purpose. [`RaftStore`] is the interface to the rest of the node.
 //!
-//! **Layers.** [`hearthdb_state`] is the state machine, and [`hearthdb_storage`] stores it. In this
-//! crate, each module imports only those listed above it.
+//! **Layers.** [`hearthdb_state`] is the state machine, [`hearthdb_storage`] stores it, and [`hearthdb_io`]
+//! has their files and threads. Callers import the types of those crates from them. In this crate,
+//! each module imports only those listed above it.
 //!
 //! | Module | Contents |
 //! |---|---|
 //! | `clock` | the cluster clock and view freshness |
+//! | `messages` | the requests and results of membership changes |
 //! | `transport` | peer connections: TLS, handshake, framing and RPC messages |
 //! | `consensus` | the openraft adapters, proposal batching and the read index |
 //! | `membership` | bootstrap, join, reconfiguration and autopilot |
@@ -30,7 +32,7 @@
 //! [`RaftStore::range`] reads the past.
 //!
 //! **Watch path.** Every change is appended to the value log. Once it is visible in the published
-//! view, it wakes the watchers of its key. Each [`Watcher`] reads the history from its own
+//! view, it wakes the watchers of its key. Each [`Watcher`](hearthdb_state::watch::watcher::Watcher) reads the history from its own
 //! position, in memory or on disk.
 //!
 //! **Invariants** (each is restated next to the code that maintains it).

@@ -170,7 +170,10 @@ fn blocking_app(
             gate.block_runtime();
             gate.wait();
         }
-        job.transact(async |tx| -> Result<()> { Ok(_ = tx.add(COMMITS, 1)) })
+        job.transact(async |tx| -> Result<()> {
+            tx.add(COMMITS, 1);
+            Ok(())
+        })
     };
     (move || empty_app().worker(queue, 2, handler.clone()), attempts)
 }

@@ -27,7 +27,7 @@ impl Transaction {
     /// Adds a job to a queue, if this transaction commits. Without a [key](Enqueue::key), this is one
     /// write, and causes no conflict.
     ///
-    /// The transaction fails with [`Code::BodyTooLarge`] if the JSON of `payload` exceeds 256 KiB.
+    /// The transaction fails with [`Code::BodyTooLarge`](crate::Code::BodyTooLarge) if the JSON of `payload` exceeds 256 KiB.
     pub fn enqueue<T, V>(&self, queue: Queue<T>, payload: &V) -> Enqueue<'_>
     where
         T: Borrow<V> + DeserializeOwned,
@@ -231,7 +231,7 @@ impl Enqueue<'_> {
     /// enqueue is always followed by a run, and two jobs of one key never overlap.
     ///
     /// Transactions that use the same key at once conflict, and are repeated. A job with a key counts
-    /// as three writes. The transaction fails with [`Code::InvalidKey`] for a key of another length.
+    /// as three writes. The transaction fails with [`Code::InvalidKey`](crate::Code::InvalidKey) for a key of another length.
     #[allow(clippy::return_self_not_must_use, reason = "dropping the result adds the job")]
     pub fn key(mut self, key: impl Display) -> Self {
         self.key = Some(key.to_string());
