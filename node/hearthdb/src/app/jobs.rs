@@ -14,7 +14,7 @@ use crate::jobs::schedule::ScheduleDeclaration;
 use crate::jobs::schedule::slots::Schedule;
 use crate::jobs::singleton::Singleton;
 use crate::jobs::worker::job::Job;
-use crate::jobs::worker::{Handler, WorkerDeclaration};
+use crate::jobs::worker::{Handler, Worker};
 
 impl App {
     /// Runs the jobs of `queue` in the order of their due times, at most `concurrency` at once. One
@@ -59,7 +59,7 @@ impl App {
             let attempt = handler(job, serde_json::from_str(payload)?);
             Ok(async move { attempt.await.map_err(E::into) }.boxed())
         });
-        self.jobs.workers.push(WorkerDeclaration { queue: queue.options(), concurrency, handler });
+        self.jobs.workers.push(Worker { queue: queue.options(), concurrency, handler });
         self
     }
 

@@ -57,7 +57,7 @@ use tokio::task::JoinHandle;
 use crate::config::options::NodeOptions;
 use crate::jobs::schedule::{ScheduleDeclaration, ScheduleRunner};
 use crate::jobs::singleton::Singleton;
-use crate::jobs::worker::{Worker, WorkerDeclaration};
+use crate::jobs::worker::Worker;
 
 /// Maximum time for which an interrupted queue or singleton waits for a spare voter.
 const SPARE_WAIT_MS_MAX: u64 = 30_000;
@@ -70,7 +70,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct JobDeclarations {
     pub(crate) singletons: Vec<Singleton>,
-    pub(crate) workers: Vec<WorkerDeclaration>,
+    pub(crate) workers: Vec<Worker>,
     pub(crate) schedules: Vec<ScheduleDeclaration>,
 }
 
@@ -83,12 +83,12 @@ pub(crate) struct Jobs {
 
 impl Jobs {
     pub(crate) fn prepare(
-        JobDeclarations { mut singletons, workers, schedules }: JobDeclarations,
+        JobDeclarations { mut singletons, mut workers, schedules }: JobDeclarations,
         node: &NodeState,
         options: &NodeOptions,
     ) -> anyhow::Result<Self> {
         singleton::validate(&singletons)?;
-        let mut workers = Worker::prepare(workers, &node.registry, options.shutdown_timeout)?;
+        worker::validate(&workers)?;
         let schedules = ScheduleRunner::prepare(schedules, &options.store.clock_shift)?;
         // Such a node does not know the jobs of its application.
         if !options.is_store_only {
@@ -126,6 +126,7 @@ pub(crate) struct JobHost {
     pub(crate) scheduler: Arc<Scheduler>,
     pub(crate) raft: Arc<RaftStore>,
     pub(crate) stop: StopSignal,
+    pub(crate) shutdown_timeout: Duration,
 }
 
 impl JobHost {

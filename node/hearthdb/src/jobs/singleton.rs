@@ -113,7 +113,7 @@ impl Singleton {
     }
 
     fn count_interruption(&self, host: &JobHost, tenure: &mut Tenure) {
-        let Some((previous, false)) = &tenure.previous else { return };
+        let Some(node) = &tenure.lost_node else { return };
         let record = &mut tenure.record;
         let now_ms = host.raft.now_ms();
         if now_ms.saturating_sub(record.interrupted_at_ms) > 2 * BACKOFF_MS_MAX {
@@ -123,7 +123,7 @@ impl Singleton {
         record.interrupted_at_ms = now_ms;
         tracing::warn!(
             job = self.lock,
-            node = previous.node,
+            node,
             interruptions = record.interruptions,
             "the singleton was interrupted, and may have crashed its node. It backs off for {} s, and \
              waits up to {} s for a spare voter. To start it now, run hearth kv delete {}",

@@ -45,9 +45,9 @@ impl HolderRecord {
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Holder {
-    pub(super) node: String,
-    pub(super) session: u64,
+struct Holder {
+    node: String,
+    session: u64,
     started_ms: Option<u64>,
 }
 
@@ -67,8 +67,10 @@ pub(super) struct Tenure {
     pub(super) session: Session,
     /// Fenced by the lock.
     pub(super) store: Store,
-    /// The holder that the record named, and whether it [was shut down](Holder::was_shut_down).
-    pub(super) previous: Option<(Holder, bool)>,
+    /// The node of the previous holder, if that has neither recorded nor reported its end.
+    pub(super) lost_node: Option<String>,
+    /// The session of the previous holder, if that [was shut down](Holder::was_shut_down).
+    pub(super) stopped_session: Option<u64>,
     /// The record without its holder, as [`Tenure::record_end`] writes it.
     pub(super) record: HolderRecord,
     key: Key<HolderRecord>,
@@ -112,29 +114,24 @@ impl Tenure {
         ensure!(!raft.has_other_application(), OTHER_APPLICATION);
         let store = host.store(Some(fence));
         let mut record = HolderRecord::read(&store, lock).await?;
-        let mut previous = record.running.take().map(|holder| (holder, false));
-        if let Some((holder, was_shut_down)) = &mut previous {
-            *was_shut_down = holder.was_shut_down(raft).await;
-        }
+        let (lost_node, stopped_session) = match record.running.take() {
+            Some(previous) if previous.was_shut_down(raft).await => (None, Some(previous.session)),
+            previous => (previous.map(|previous| previous.node), None),
+        };
         record.holder_started_ms = started_ms;
         let holder = Holder { node: node.name.clone(), session: session.id, started_ms };
         let key = RECORDS.key(lock);
-        Ok(Some(Self { session, store, previous, record, key, holder }))
+        Ok(Some(Self { session, store, lost_node, stopped_session, record, key, holder }))
     }
 
     /// Records that the job runs here.
     pub(super) async fn record_start(&self) -> anyhow::Result<()> {
-        self.write(&HolderRecord { running: Some(self.holder.clone()), ..self.record.clone() })
-            .await
+        let record = HolderRecord { running: Some(self.holder.clone()), ..self.record.clone() };
+        Ok(self.store.put(&self.key, &record).await.map(drop)?)
     }
 
     /// Records that the job runs nowhere.
     pub(super) async fn record_end(&self) -> anyhow::Result<()> {
-        self.write(&self.record).await
-    }
-
-    async fn write(&self, record: &HolderRecord) -> anyhow::Result<()> {
-        self.store.put(&self.key, record).await?;
-        Ok(())
+        Ok(self.store.put(&self.key, &self.record).await.map(drop)?)
     }
 }

@@ -277,6 +277,7 @@ impl Serving {
                     scheduler: Arc::clone(&context.scheduler),
                     raft: Arc::clone(store),
                     stop: StopSignal(stop.subscribe()),
+                    shutdown_timeout: options.shutdown_timeout,
                 }));
             }
         };

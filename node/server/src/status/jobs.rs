@@ -71,6 +71,8 @@ pub struct Jobs {
     pub started_ms: OnceLock<u64>,
     /// A task keeps them current, because they are in values, which a scrape cannot wait for.
     pub schedules: Mutex<Vec<ScheduleStatus>>,
+    /// By queue and outcome.
+    pub attempts: IntCounterVec,
     declared: OnceLock<DeclaredJobs>,
     failures: IntCounterVec,
     active: IntGaugeVec,
@@ -83,7 +85,11 @@ impl Jobs {
         let by_queue = QUEUE_GAUGES.map(|(name, help, _)| gauge_vec(registry, name, help, "queue"));
         let by_schedule =
             SCHEDULE_GAUGES.map(|(name, help, _)| gauge_vec(registry, name, help, "schedule"));
+        let help = "Number of attempts of jobs that this node has recorded, by queue and outcome.";
+        let attempts =
+            counter_vec(registry, "hearth_queue_attempts_total", help, &["queue", "outcome"])?;
         Ok(Self {
+            attempts,
             log_throttle: LogThrottle::default(),
             started_ms: OnceLock::new(),
             schedules: Mutex::default(),

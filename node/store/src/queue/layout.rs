@@ -42,8 +42,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 pub const ERROR_BYTES_MAX: usize = 512;
 /// Maximum size of a valid row. It leaves room for an error within the limit of a value.
 const ROW_BYTES_MAX: usize = 1 << 20;
-/// The due time of an interrupted job that an operator has released. It starts first, and even while its
-/// queue waits for a spare voter.
+/// The due time of a job that an operator or a stopping node has released. It starts first, and even while
+/// its queue waits for a spare voter.
 pub const RELEASED_DUE_MS: u64 = 0;
 /// A lower due time of a retry is a number of interruptions.
 const RETRY_DUE_MS_MIN: u64 = 10;

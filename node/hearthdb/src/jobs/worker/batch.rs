@@ -4,7 +4,9 @@
 
 use bytes::Bytes;
 use hearthdb_store::queue::QueueOptions;
-use hearthdb_store::queue::layout::{ERROR_BYTES_MAX, JobLocation, JobRow, JobState, QueueKeys};
+use hearthdb_store::queue::layout::{
+    ERROR_BYTES_MAX, JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS,
+};
 use hearthdb_store::{Id, Result, Transaction};
 
 /// A batch takes no further row at this size. With the largest value, it still fits a transaction.
@@ -71,8 +73,6 @@ pub(super) struct BatchOptions {
     pub(super) session: u64,
     /// The cluster clock.
     pub(super) now_ms: u64,
-    /// The due time of the first waiting job.
-    pub(super) first_due_ms: Option<u64>,
     pub(super) is_store_full: bool,
 }
 
@@ -175,10 +175,8 @@ impl Batch {
             Action::Release | Action::Recover { .. } => {
                 row.attempts = row.attempts.saturating_sub(worker.is_some().into());
                 // It keeps its place at the front of the queue.
-                let BatchOptions { now_ms, first_due_ms, .. } = self.options;
-                let due_ms =
-                    first_due_ms.map_or(now_ms, |due_ms| due_ms.saturating_sub(1).min(now_ms));
-                let target = self.interrupted(id, &row).unwrap_or(JobLocation::waiting(due_ms, id));
+                let target =
+                    self.interrupted(id, &row).unwrap_or(JobLocation::waiting(RELEASED_DUE_MS, id));
                 self.requeue(tx, target, row).await?;
             }
         }

@@ -19,6 +19,7 @@ use hearthdb_state::watch::watcher::WatchOutcome;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
 use hearthdb_store::{Code, Error, Id, Result, Store};
+use prometheus::IntCounterVec;
 use tokio::sync::watch;
 use tokio::task::{self, JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,11 +28,11 @@ use tracing::Instrument;
 use crate::jobs::leader_clock::LeaderClock;
 use crate::jobs::members::can_lose_this_node;
 use crate::jobs::tenure::{RECORDS, Tenure};
-use crate::jobs::worker::Worker;
 use crate::jobs::worker::batch::{Action, Batch, BatchOptions, Outcome, Step};
 use crate::jobs::worker::job::Job;
 use crate::jobs::worker::plan::{Planner, WAIT_MAX};
 use crate::jobs::worker::turn::Turn;
+use crate::jobs::worker::{Worker, drain_timeout};
 use crate::jobs::{JobHost, POLL_INTERVAL, SPARE_WAIT_MS_MAX, StopSignal, watchdog};
 
 /// The delay after a failed batch. It doubles while batches keep failing.
@@ -60,8 +61,9 @@ impl Attempt {
 
 /// Dropping the dispatcher cancels its handlers.
 pub(super) struct Dispatcher {
-    worker: Arc<Worker>,
-    queue: QueueOptions,
+    worker: Worker,
+    attempts: IntCounterVec,
+    drain_timeout: Duration,
     raft: Arc<RaftStore>,
     /// Fenced by the worker's own lock.
     store: Store,
@@ -85,20 +87,20 @@ pub(super) struct Dispatcher {
 
 impl Dispatcher {
     pub(super) fn new(
-        worker: Arc<Worker>,
+        worker: Worker,
         host: &JobHost,
         tenure: &Tenure,
         store: Store,
         turn: watch::Receiver<Option<Turn>>,
     ) -> Self {
-        let stopped = tenure.previous.as_ref().filter(|(_, was_shut_down)| *was_shut_down);
         Self {
-            queue: worker.declaration.queue,
             worker,
+            attempts: host.node.hosted.jobs.attempts.clone(),
+            drain_timeout: drain_timeout(host),
             raft: Arc::clone(&host.raft),
             store,
             session: tenure.session.id,
-            stopped_session: stopped.map(|(holder, _)| holder.session),
+            stopped_session: tenure.stopped_session,
             stop: host.stop.clone(),
             turn,
             progress: host.node.hosted.health.progress.clone(),
@@ -131,7 +133,7 @@ impl Dispatcher {
             }
             drop(turn);
             let raft = Arc::clone(&self.raft);
-            let changed = timeout(wait, changed_since(&raft, self.queue.name, revision));
+            let changed = timeout(wait, changed_since(&raft, self.worker.queue.name, revision));
             tokio::select! {
                 biased;
                 Ok(()) = handed_over.changed() => break,
@@ -141,7 +143,7 @@ impl Dispatcher {
             }
         }
         let stop = self.stop.clone();
-        let drain_timeout = self.worker.drain_timeout();
+        let drain_timeout = self.drain_timeout;
         tokio::select! {
             drained = self.drain() => return drained,
             () = async { stop.wait().await; sleep(drain_timeout).await } => {}
@@ -165,12 +167,12 @@ impl Dispatcher {
     }
 
     fn free_slots(&self) -> usize {
-        self.worker.declaration.concurrency - self.tasks.len()
+        self.worker.concurrency - self.tasks.len()
     }
 
     /// Reads the leader's wall clock, if a job waits for it.
     async fn wall_ms(&mut self) -> Option<u64> {
-        let scheduled = state_range(QueueKeys(self.queue.name), JobState::Scheduled);
+        let scheduled = state_range(self.worker.keys(), JobState::Scheduled);
         let is_needed = self.raft.unchecked_view().range(&scheduled).next().is_some();
         if is_needed { self.leader_clock.now_ms(&self.raft).await } else { None }
     }
@@ -202,7 +204,7 @@ impl Dispatcher {
         let interruptions = self.running.values().map(|attempt| attempt.job.interruptions());
         let planner = Planner {
             view,
-            keys: QueueKeys(self.queue.name),
+            keys: self.worker.keys(),
             now_ms: if awaits_spare { RELEASED_DUE_MS } else { now_ms },
             wall_ms: wall_ms.filter(|_| !awaits_spare),
             interruptions_running: has_turn.then(|| interruptions.max().unwrap_or(0)),
@@ -216,7 +218,7 @@ impl Dispatcher {
 
     /// Adds all claimed jobs to `taken`, and returns the steps for those that no worker runs.
     async fn find_orphans(&mut self, view: &State, taken: &mut HashSet<Id>) -> Vec<Step> {
-        let keys = QueueKeys(self.queue.name);
+        let keys = self.worker.keys();
         let rows = view.range(&state_range(keys, JobState::Running));
         let rows = rows.filter_map(|(key, record)| {
             let job = keys.parse(key).filter(|job| taken.insert(job.id))?;
@@ -254,19 +256,10 @@ impl Dispatcher {
 
     /// Commits a batch of `steps`, which begin with `self.ended`, or else pauses.
     async fn commit(&mut self, steps: &[Step], turn: Option<Turn>) -> Result<()> {
-        let queue = self.queue;
-        let keys = QueueKeys(queue.name);
+        let queue = self.worker.queue;
         let write = |is_store_full| {
-            let view = self.raft.unchecked_view();
-            let first = view.range(&state_range(keys, JobState::Waiting)).next();
-            let first_due_ms = first.and_then(|(key, _)| keys.parse(key)).map(|job| job.due_ms);
-            let options = BatchOptions {
-                queue,
-                session: self.session,
-                now_ms: self.raft.now_ms(),
-                first_due_ms,
-                is_store_full,
-            };
+            let now_ms = self.raft.now_ms();
+            let options = BatchOptions { queue, session: self.session, now_ms, is_store_full };
             self.store.transact(async move |tx| Batch::write(tx, steps, options).await)
         };
         let written = match write(false).await {
@@ -298,9 +291,9 @@ impl Dispatcher {
         let turn = turn.filter(|_| location.state == JobState::Interrupted).cloned();
         let id = location.id;
         let JobRow { attempts: attempt, scheduled_at_ms, payload, .. } = row;
-        let QueueOptions { name: queue, timeout: time_max, .. } = self.queue;
+        let QueueOptions { name: queue, timeout: time_max, .. } = self.worker.queue;
         let job = Job { store: self.store.clone(), queue, id, attempt, scheduled_at_ms };
-        let handler = Arc::clone(&self.worker.declaration.handler);
+        let handler = Arc::clone(&self.worker.handler);
         let run = async move {
             // This is retried too, because a later version of the application may decode it.
             let work = handler(job, payload.get())
@@ -339,8 +332,8 @@ impl Dispatcher {
     }
 
     fn report(&self, job: Id, outcome: Outcome, error: Option<String>) {
-        let queue = self.queue.name;
-        self.worker.outcomes.with_label_values(&[queue, outcome.label()]).inc();
+        let queue = self.worker.queue.name;
+        self.attempts.with_label_values(&[queue, outcome.label()]).inc();
         match outcome {
             Outcome::Completed if error.is_none() => {}
             Outcome::Completed => {

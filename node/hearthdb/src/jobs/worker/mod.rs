@@ -25,12 +25,10 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use axum::BoxError;
 use futures_util::future::BoxFuture;
-use hearthdb_monitoring::metrics::counter_vec;
 use hearthdb_server::status::application_health::ApplicationState;
 use hearthdb_server::status::jobs::state_range;
 use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobState, QueueKeys};
-use prometheus::{IntCounterVec, Registry};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -52,81 +50,66 @@ pub(crate) type Handler =
     dyn Fn(Job, &str) -> serde_json::Result<BoxFuture<'static, Result<(), BoxError>>> + Send + Sync;
 
 /// The arguments of [`App::worker`](crate::App::worker).
-pub(crate) struct WorkerDeclaration {
+#[derive(Clone)]
+pub(crate) struct Worker {
     pub(crate) queue: QueueOptions,
     pub(crate) concurrency: usize,
     pub(crate) handler: Arc<Handler>,
 }
 
-/// The worker of one queue on this node.
-pub(super) struct Worker {
-    declaration: WorkerDeclaration,
-    outcomes: IntCounterVec,
-    shutdown_timeout: Duration,
+pub(super) fn validate(workers: &[Worker]) -> anyhow::Result<()> {
+    for (index, Worker { queue: QueueOptions { name, .. }, concurrency, .. }) in
+        workers.iter().enumerate()
+    {
+        let is_unique = workers[..index].iter().all(|other| other.queue.name != *name);
+        ensure!(
+            is_unique,
+            "there are two workers of the queue {name:?}. Remove one, or rename its queue"
+        );
+        ensure!(
+            (1..=CONCURRENCY_MAX).contains(concurrency),
+            "the worker of the queue {name:?} has a concurrency of {concurrency}. Choose one from 1 \
+             to {CONCURRENCY_MAX}"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the time for which running jobs may finish when the node stops.
+fn drain_timeout(host: &JobHost) -> Duration {
+    host.shutdown_timeout - (host.shutdown_timeout / 4).min(RECORDING_TIME_MAX)
 }
 
 impl Worker {
-    /// Validates the declarations, and registers their metric.
-    pub(super) fn prepare(
-        declarations: Vec<WorkerDeclaration>,
-        registry: &Registry,
-        shutdown_timeout: Duration,
-    ) -> anyhow::Result<Vec<Self>> {
-        let help = "Number of attempts of jobs that this node has recorded, by queue and outcome.";
-        let outcomes =
-            counter_vec(registry, "hearth_queue_attempts_total", help, &["queue", "outcome"])?;
-        let mut workers = Vec::<Self>::new();
-        for declaration in declarations {
-            let (name, concurrency) = (declaration.queue.name, declaration.concurrency);
-            ensure!(
-                workers.iter().all(|other| other.declaration.queue.name != name),
-                "there are two workers of the queue {name:?}. Remove one, or rename its queue"
-            );
-            ensure!(
-                (1..=CONCURRENCY_MAX).contains(&concurrency),
-                "the worker of the queue {name:?} has a concurrency of {concurrency}. Choose one \
-                 from 1 to {CONCURRENCY_MAX}"
-            );
-            // A rate would otherwise miss the first increment.
-            for outcome in batch::Outcome::ALL {
-                outcomes.with_label_values(&[name, outcome.label()]);
-            }
-            workers.push(Self { declaration, outcomes: outcomes.clone(), shutdown_timeout });
-        }
-        Ok(workers)
-    }
-
     fn keys(&self) -> QueueKeys<'static> {
-        QueueKeys(self.declaration.queue.name)
+        QueueKeys(self.queue.name)
     }
 
     pub(super) fn lock(&self) -> String {
         self.keys().lock()
     }
 
-    /// Returns the time for which running jobs may finish when the node stops.
-    fn drain_timeout(&self) -> Duration {
-        self.shutdown_timeout - (self.shutdown_timeout / 4).min(RECORDING_TIME_MAX)
-    }
-
     /// Competes for the queue and runs its jobs, until the node stops and they have ended.
     pub(super) async fn run(self, host: JobHost) {
-        let worker = Arc::new(self);
+        // A rate would otherwise miss the first increment.
+        for outcome in batch::Outcome::ALL {
+            host.node.hosted.jobs.attempts.with_label_values(&[self.queue.name, outcome.label()]);
+        }
         // A node may get the queue back while the jobs of its earlier tenure still run.
         let mut tenures = JoinSet::new();
-        while let Some(tenure) = Tenure::acquire(&host, &worker.lock()).await {
+        while let Some(tenure) = Tenure::acquire(&host, &self.lock()).await {
             while tenures.try_join_next().is_some() {}
-            tenures.spawn(Arc::clone(&worker).serve(host.clone(), tenure));
+            tenures.spawn(self.clone().serve(host.clone(), tenure));
         }
         while tenures.join_next().await.is_some() {}
     }
 
-    async fn serve(self: Arc<Self>, host: JobHost, tenure: Tenure) {
+    async fn serve(self, host: JobHost, tenure: Tenure) {
         let shutdown_deadline = async {
             host.stop.wait().await;
             // The other half of the reserve is for closing the session.
-            let reserve = self.shutdown_timeout - self.drain_timeout();
-            let deadline = sleep(self.shutdown_timeout - reserve / 2);
+            let reserve = host.shutdown_timeout - drain_timeout(&host);
+            let deadline = sleep(host.shutdown_timeout - reserve / 2);
             self.record_shutdown(&host, tenure.session.id).await;
             deadline.await;
         };
@@ -157,7 +140,7 @@ impl Worker {
     }
 
     /// Runs a dispatcher, until it has handed the queue over and its jobs have ended.
-    async fn dispatch(self: &Arc<Self>, host: &JobHost, tenure: &Tenure) -> anyhow::Result<()> {
+    async fn dispatch(&self, host: &JobHost, tenure: &Tenure) -> anyhow::Result<()> {
         let session = &tenure.session;
         tenure.record_start().await?;
         let fence = session.try_lock(&self.keys().worker_lock(session.id), &host.node.name).await?;
@@ -165,15 +148,17 @@ impl Worker {
         tracing::info!(job = self.lock(), "the job runs on this node");
         let (hand_over, handed_over) = watch::channel(false);
         let (offer, turn) = watch::channel(None);
-        let dispatcher = Dispatcher::new(Arc::clone(self), host, tenure, store, turn);
-        let ended = tokio::select! {
-            ended = watchdog::run_on_application_runtime(&host.node.hosted, dispatcher.run(handed_over)) => ended,
-            overrun = self.hand_over(host, tenure, hand_over) => return Err(overrun),
+        let dispatcher = Dispatcher::new(self.clone(), host, tenure, store, turn);
+        let run =
+            watchdog::run_on_application_runtime(&host.node.hosted, dispatcher.run(handed_over));
+        tokio::select! {
+            ended = run => ended.map_err(|error| {
+                host.node.hosted.jobs.count_failure(&self.lock());
+                anyhow!(error)
+            }),
+            overrun = self.hand_over(host, tenure, hand_over) => Err(overrun),
             never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
-        };
-        ended
-            .map_err(|error| anyhow!(error))
-            .inspect_err(|_| host.node.hosted.jobs.count_failure(&self.lock()))
+        }
     }
 
     /// Releases the queue once another node should have it. Returns if its attempts must be given up.
@@ -193,7 +178,7 @@ impl Worker {
         tracing::info!(job = lock, "handing over the queue, because {reason}");
         handed_over.send_replace(true);
         tenure.session.unlock(&lock).await;
-        let time_max = self.declaration.queue.timeout;
+        let time_max = self.queue.timeout;
         // A runtime that makes progress now and then cancels its overdue attempts itself.
         loop {
             host.wait_until_blocked().await;
