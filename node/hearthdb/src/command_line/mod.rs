@@ -185,7 +185,7 @@ fn parse_action(
         None => {
             let cli =
                 Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
-            removed::check_variables(&program.keys(), env_value)?;
+            removed::check_variables(&program.keys(), env_value).map_err(ConfigError)?;
             let is_store_only = cli.settings.store_only
                 || env_value("HEARTH_STORE_ONLY".as_ref())
                     .is_some_and(|text| values::parse_bool(&text.to_string_lossy()) == Ok(true));

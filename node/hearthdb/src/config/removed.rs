@@ -3,7 +3,6 @@
 
 use std::ffi::{OsStr, OsString};
 
-use crate::config::error::ConfigError;
 use crate::config::settings::variable_name;
 
 /// The field name of each removed setting, and what applies instead.
@@ -27,7 +26,7 @@ pub(super) fn advice(id: &str) -> Option<String> {
 pub(crate) fn check_variables(
     keys: &clap::Command,
     variable: impl Fn(&OsStr) -> Option<OsString>,
-) -> Result<(), ConfigError> {
+) -> Result<(), String> {
     for (id, _) in REMOVED {
         let name = variable_name(id);
         let is_known = keys.get_arguments().any(|key| key.get_id() == id);
@@ -35,7 +34,7 @@ pub(crate) fn check_variables(
             && variable(name.as_ref()).is_some()
             && let Some(advice) = advice(id)
         {
-            return Err(ConfigError(format!("{name}: {advice}")));
+            return Err(format!("{name}: {advice}"));
         }
     }
     Ok(())
