@@ -63,6 +63,8 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
                 "rejoin: ignoring the replace setting; a rejoining node replaces only itself"
             );
         }
+        // Before the search for damage, which opens the log for writing.
+        upgrade::check_level_and_log(data_dir)?;
         let replace_self = || Some(options.name.clone());
         let (old_identity, damage, replaces) = match read_identity(data_dir) {
             Ok(Some(identity)) if identity.name != options.name => {
@@ -97,8 +99,6 @@ pub fn rejoin(options: &StoreOptions) -> BoxFuture<'_, Result<Option<PathBuf>, R
             }
             Err(error) => return Err(error.into()),
         };
-        // The damage may have been found before the log was opened.
-        upgrade::check_level_and_log(data_dir)?;
         tracing::warn!(damage, replaces, "rejoin: requesting a new member ID");
 
         // `open` creates the directory if it is missing.

@@ -22,6 +22,7 @@ use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use prometheus::Registry;
 use tempfile::TempDir;
+use tokio::io::AsyncWriteExt;
 use tokio::time::timeout;
 
 use crate::directory::{checksums, open};
@@ -163,6 +164,7 @@ async fn only_member_at_level_10_is_refused_but_can_be_recovered() {
         open(dir).await.err().unwrap().to_string(),
         RaftStore::validate_options(&options).unwrap_err().to_string(),
         confirm_cluster(dir).unwrap_err().to_string(),
+        rejoin(&options).await.unwrap_err().to_string(),
     ] {
         assert!(error.contains("feature level 10") && error.contains(ADVICE), "{error}");
     }
@@ -212,6 +214,23 @@ async fn member_of_a_cluster_at_level_10_is_refused() {
     assert!(error.contains("left untouched") && error.contains(ADVICE), "{error}");
     assert_eq!(checksums(dir.path()), before);
     close(leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_of_a_cluster_of_0_5_0_is_refused() {
+    /// The frame that rejects a handshake, and offers the protocol versions 12 to 13.
+    const REJECTION: &[u8] = b"\0\0\0\x15\0\0\0\0\0\0\0\0\x01\x01\0\0\0\x01\0\0\0\x0c\0\x0d\0";
+    let (listener, address) = listen().await;
+    let dir = member_at_level_10(&address).await;
+    let before = checksums(dir.path());
+    let reject = async {
+        let (mut peer, _) = listener.accept().await.unwrap();
+        peer.write_all(REJECTION).await.unwrap();
+        peer
+    };
+    let (opened, _peer) = tokio::join!(open(dir.path()), reject);
+    assert!(opened.err().unwrap().to_string().contains(ADVICE));
+    assert_eq!(checksums(dir.path()), before);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -18,8 +18,10 @@ use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL, wa
 use crate::membership::join::discovery;
 use crate::messages::join::{JoinRequest, JoinResponse, ReservationV1};
 use crate::messages::member_change_error::ChangeError;
-use crate::transport::handshake::client::is_same_cluster;
-use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
+use crate::transport::handshake::client::{ConnectError, is_same_cluster};
+use crate::transport::handshake::message::{
+    Channel, HandshakeRejection, HandshakeV1, LocalIdentity, PROTOCOL_VERSION_MIN,
+};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::rpc::link::CallError;
@@ -240,6 +242,15 @@ impl JoinClient {
 
     /// Repeats [`JoinClient::check_level`] through the node at `address` until a leader decides.
     async fn query_outdated(&self, address: &str, cluster_id: u128) -> bool {
+        // A member that is too old to talk to has kept the cluster from committing that level.
+        let handshake = HandshakeV1::new(Channel::Bootstrap, cluster_id, 0, &self.request.name, 0);
+        if let Err(ConnectError::Rejected { rejection, .. }) =
+            self.registry.connect(address, &handshake).await
+            && let HandshakeRejection::Version { supported_max, .. } = rejection
+            && supported_max < PROTOCOL_VERSION_MIN
+        {
+            return true;
+        }
         let mut leader = None;
         loop {
             let redirect = leader.take();
