@@ -165,7 +165,7 @@ impl Batch {
                 let interruptions = row.interruptions.unwrap_or(0).saturating_add(1);
                 row.interruptions = Some(interruptions);
                 let error = format!(
-                    "interruption {interruptions} of {INTERRUPTIONS_MAX}: its node died, lost contact \
+                    "interruption {interruptions}: its node died, lost contact \
                      with the cluster, or was blocked beyond the timeout"
                 );
                 let retry = self.interrupted(id, &row);

@@ -88,7 +88,7 @@ async fn a_third_interruption_fails_a_job_but_not_those_that_ran_beside_it() {
     crash(&mut cluster, 0).await;
     commit(attempts.expect(1, 3).await.job, 1).await.unwrap();
     let store = cluster.store(0);
-    assert!(errors(&store, 1).await[0].contains("interruption 3 of 3"));
+    assert!(errors(&store, 1).await[0].contains("interruption 3"));
     assert_eq!(commits(&store).await, [1]);
 }
 
