@@ -391,7 +391,8 @@ def upgrade(survey):
     clients = Client(node.http, node.etcd, files=files), survey.root
     commit = (beside_hearthd("hearth"), "--endpoints", voter.http, "--token", survey.tokens["admin"],
               "cluster", "upgrade", "--commit", "--yes")
-    wait_until("the upgrade", lambda: run(*commit))
+    # Without a new feature level, the command succeeds and prints nothing.
+    wait_until("the upgrade", lambda: run(*commit) is not None)
     ensure_equal("upgraded", [403, 200], [it.send("GET", "/v1/kv?limit=1")[0] for it in clients])
 
 
