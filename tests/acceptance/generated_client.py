@@ -135,6 +135,9 @@ def check_indexes(api):
     ensure_equal("the tables", ["users"], [table.name for table in api.table_list().items])
     [item] = api.table_rows("users/", index="email", equal=["a@b"]).items
     ensure_equal("the row", (["ann"], {"email": "a@b"}), (item.primary_key, item.row))
+    draft = api.models.RowDraft.from_dict({"row": '{"email":"a@b"}', "set": {"email": "c@d"}})
+    [verdict] = api.table_check("users/", body=api.models.CheckRequest(rows=[draft])).results
+    ensure_equal("the changed row", '{"email":"c@d"}', verdict.row)
     api.index_drop(name)
 
 

@@ -1,14 +1,18 @@
 //! Tables whose types are not known in advance: `/v1/tables`. A program that knows them should use the
 //! typed [`store`](crate::store). Needs nodes of 0.6.0 or later.
 
+pub use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation};
+use hearthdb_api::tables::{CheckRequest, CheckResponse};
 pub use hearthdb_api::tables::{
-    KeyColumn, KeyType, RowItem, RowPage, TableIndex, TableList, TableSummary,
+    KeyColumn, KeyType, RowDraft, RowItem, RowPage, RowVerdict, TableIndex, TableList, TableSummary,
 };
+use hyper::Method;
 
-use crate::client::Client;
+use crate::client::{Call, Client};
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::{Query, resource_path};
+use crate::retry::RequestKind;
 
 const TABLES: &str = "/v1/tables";
 
@@ -38,7 +42,35 @@ pub struct RowQuery {
 impl Client {
     /// Returns the tables that this client may read.
     pub async fn tables(&self, consistency: Consistency) -> Result<TableList, Error> {
-        self.read(consistency.add_to_query(Query::new(TABLES)).finish()).await
+        let mut tables: TableList =
+            self.read(consistency.add_to_query(Query::new(TABLES)).finish()).await?;
+        // A node of 0.6.0 sends only the encodings of a key.
+        for part in tables.items.iter_mut().flat_map(|table| &mut table.key) {
+            if part.column_type == ColumnType::Unknown {
+                part.column_type = part.r#type.column_type();
+            }
+        }
+        Ok(tables)
+    }
+
+    /// Tells whether each of up to 1,000 rows, in up to 4 MiB, has the types of the table with this `prefix`,
+    /// and whether the node's application can read it. Writes nothing. Needs nodes after 0.6.0.
+    pub async fn check_rows(
+        &self,
+        prefix: &str,
+        rows: Vec<RowDraft>,
+    ) -> Result<Vec<RowVerdict>, Error> {
+        let count = rows.len();
+        let call = Call::get(RequestKind::Read, resource_path(TABLES, "table", prefix)?);
+        let call = Call { method: Method::POST, ..call }.json(&CheckRequest { rows })?;
+        let response = self.call(call).await?;
+        let CheckResponse { results } = response.json()?;
+        if results.len() != count {
+            return Err(
+                response.protocol_error(format!("{} results for {count} rows", results.len()))
+            );
+        }
+        Ok(results)
     }
 
     /// Returns a page of the table with this `prefix`. Fails with `not_found` if there is no such table

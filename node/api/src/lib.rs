@@ -10,6 +10,7 @@ pub mod age;
 pub mod batch;
 pub mod changes;
 pub mod cluster;
+pub mod columns;
 #[cfg(feature = "crypto")]
 pub mod crypto;
 pub mod diagnosis;

@@ -1,8 +1,11 @@
 //! `/v1/tables`: the tables that an application declares, their rows, and the scans of those.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use crate::columns::{ColumnInfo, ColumnType, VALUE_COLUMN};
 use crate::encoding::Base64;
 use crate::indexes::IndexState;
 use crate::open_enum::open_enum;
@@ -12,6 +15,10 @@ use crate::open_enum::open_enum;
 pub const CATALOG_PREFIX: &str = "hearth/tables/";
 /// Maximum number of parts of a row's name.
 pub const KEY_PARTS_MAX: usize = 4;
+/// Maximum number of rows in a [`CheckRequest`].
+pub const CHECKED_ROWS_MAX: usize = 1000;
+/// Maximum size of a [`CheckRequest`]. It fits the largest row, whose quotes are escaped.
+pub const CHECK_BYTES_MAX: usize = 4 << 20;
 /// The prefix of the rows that Hearth itself writes, such as jobs and the catalog.
 pub const OWN_PREFIX: &str = "hearth/";
 /// Maximum size of a table's prefix. One transaction records all tables of an application.
@@ -43,18 +50,27 @@ pub fn is_inside(inner: &str, outer: &str) -> bool {
     inner != outer && inner.starts_with(outer)
 }
 
-/// A table, as an import or the release that started last has declared it, unless that is stale. It is
-/// only a hint for tools: nothing keeps other programs from writing other rows.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A table, as an import or the newest release has declared it. It is only a hint for tools: nothing
+/// keeps other programs from writing other rows. Release 0.6.0 reads and writes only the names.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableInfo {
     /// The types of the 1 to 4 parts of a row's name.
     pub key: Vec<KeyType>,
-    /// The column names of those parts. Only an import knows them.
+    /// The column names of those parts, if an import or the application has stated them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub key_columns: Vec<String>,
+    /// The column types of those parts, if they are known.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub key_column_types: Vec<ColumnType>,
     /// The top-level fields that the type of the rows reads, possibly with their aliases. Empty unless
-    /// that type is a struct without flattened fields.
+    /// that type is a struct without flattened fields, or the application has stated them.
     pub columns: Vec<String>,
+    /// The types of those columns by their names, or that of `value` if the rows are not objects.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub types: BTreeMap<String, ColumnInfo>,
+    /// Whether the types are those of an application, which an import must not replace.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_application: bool,
 }
 
 /// The tables that the principal may read.
@@ -81,10 +97,17 @@ pub struct TableSummary {
     pub is_declared: bool,
     /// The 1 to 4 parts of the primary key.
     pub key: Vec<KeyColumn>,
-    /// Whether an import has named those parts.
+    /// Whether an import or the application has named those parts.
     pub has_key_names: bool,
     /// The declared fields. A row may lack some, and have others.
     pub columns: Vec<String>,
+    /// The types of those fields, or that of `value` if the rows are not objects. The type of any other
+    /// column is unknown.
+    #[serde(default)]
+    pub types: BTreeMap<String, ColumnInfo>,
+    /// Whether an application has declared those types.
+    #[serde(default)]
+    pub has_application: bool,
     /// Number of rows.
     pub rows: u64,
     /// The indexes, in the order of their names.
@@ -95,10 +118,13 @@ pub struct TableSummary {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyColumn {
-    /// The name that an import has given it. Otherwise `id`, or `id1` to `id4`.
+    /// The name that an import or the application has given it. Otherwise `id`, or `id1` to `id4`.
     pub name: String,
-    /// The type.
+    /// The encoding in the key.
     pub r#type: KeyType,
+    /// The type of its values.
+    #[serde(default)]
+    pub column_type: ColumnType,
 }
 
 /// An index of a table.
@@ -126,6 +152,9 @@ pub struct RowPage {
     /// Number of selected rows, regardless of `after` and `limit`. Present only with `count=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
+    /// Number of rows that were read for this page. Present only with a filter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scanned: Option<u64>,
 }
 
 /// A row in a page.
@@ -150,7 +179,84 @@ pub struct RowItem {
     pub value: Option<Base64<Vec<u8>>>,
 }
 
+/// Rows to compare with the types of a table.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct CheckRequest {
+    /// The rows.
+    #[cfg_attr(feature = "openapi", schema(max_items = 1000))]
+    pub rows: Vec<RowDraft>,
+}
+
+/// A row that a client intends to write.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+pub struct RowDraft {
+    /// The row, as JSON text.
+    pub row: String,
+    /// Columns to change first, with plain values such as `5`, `Ann` or `null`.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub set: BTreeMap<String, String>,
+}
+
+/// The results of a [`CheckRequest`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct CheckResponse {
+    /// One result for each row, in their order.
+    pub results: Vec<RowVerdict>,
+}
+
+/// The result for a [`RowDraft`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct RowVerdict {
+    /// The changed row, as JSON text. Present only if it is valid, and the draft has `set`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub row: Option<String>,
+    /// The reason why the row is invalid. Absent if it is valid.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+impl KeyType {
+    /// Returns the type of the values that have this encoding, unless more is known about them.
+    pub fn column_type(self) -> ColumnType {
+        match self {
+            Self::Integer | Self::Integer128 => ColumnType::Integer,
+            Self::Boolean => ColumnType::Boolean,
+            Self::Uuid => ColumnType::Text,
+            Self::String | Self::Unknown => ColumnType::Unknown,
+        }
+    }
+}
+
+impl TableInfo {
+    /// Returns the names of the parts of the key: the stated ones, or `id`, or `id1` to `id4`.
+    pub fn key_names(&self) -> Vec<String> {
+        match self.key.len() {
+            parts if parts == self.key_columns.len() => self.key_columns.clone(),
+            1 => vec!["id".to_owned()],
+            parts => (1..=parts).map(|part| format!("id{part}")).collect(),
+        }
+    }
+}
+
 impl TableSummary {
+    /// Returns the own name and the type of the column that is stored as `field`, which may be an alias.
+    pub fn column(&self, field: &str) -> Option<(&str, &ColumnInfo)> {
+        let has_alias = |(_, info): &(_, &ColumnInfo)| info.aliases.iter().any(|it| it == field);
+        let found = self.types.get_key_value(field).or_else(|| self.types.iter().find(has_alias));
+        found.map(|(name, info)| (name.as_str(), info))
+    }
+
+    /// Returns whether the rows are known not to be objects, so that each is the column `value`.
+    pub fn has_scalar_rows(&self) -> bool {
+        self.columns.is_empty() && self.types.contains_key(VALUE_COLUMN)
+    }
+
     /// Describes an empty table without indexes. Any client can write the catalog, so without a valid
     /// `catalog_entry`, the key is one string.
     pub fn new(prefix: &str, catalog_entry: Option<&[u8]>) -> Self {
@@ -159,17 +265,17 @@ impl TableSummary {
             .filter(|info| (1..=KEY_PARTS_MAX).contains(&info.key.len()))
             .filter(|info| !info.key.contains(&KeyType::Unknown));
         let is_declared = info.is_some();
-        let TableInfo { key, key_columns, columns } = info.unwrap_or_else(|| TableInfo {
-            key: vec![KeyType::String],
-            key_columns: Vec::new(),
-            columns: Vec::new(),
-        });
-        let has_key_names = key_columns.len() == key.len();
-        let names = match key.len() {
-            _ if has_key_names => key_columns,
-            1 => vec!["id".to_owned()],
-            parts => (1..=parts).map(|part| format!("id{part}")).collect(),
-        };
+        let info = info
+            .unwrap_or_else(|| TableInfo { key: vec![KeyType::String], ..TableInfo::default() });
+        let mut key = Vec::new();
+        for (position, (name, &r#type)) in info.key_names().into_iter().zip(&info.key).enumerate() {
+            let stated = info.key_column_types.get(position).copied();
+            key.push(KeyColumn {
+                name,
+                r#type,
+                column_type: stated.unwrap_or(r#type.column_type()),
+            });
+        }
         let words = prefix.trim_matches(|it: char| !it.is_alphanumeric());
         Self {
             name: match words {
@@ -178,13 +284,11 @@ impl TableSummary {
             },
             prefix: prefix.to_owned(),
             is_declared,
-            has_key_names,
-            key: names
-                .into_iter()
-                .zip(key)
-                .map(|(name, r#type)| KeyColumn { name, r#type })
-                .collect(),
-            columns,
+            has_key_names: info.key_columns.len() == key.len(),
+            key,
+            columns: info.columns,
+            types: info.types,
+            has_application: info.has_application,
             rows: 0,
             indexes: Vec::new(),
         }

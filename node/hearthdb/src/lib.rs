@@ -89,8 +89,9 @@ pub use hearthdb_http::application::{
     label_route, sse,
 };
 pub use hearthdb_store::{
-    Argument, Bounds, Code, Composite, Entry, Error, Event, Events, Id, Index, Key, Name, NamePart,
-    NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table, ToName, Transaction,
+    Argument, Blob, Bounds, Code, Column, ColumnType, Composite, Entry, Error, Event, Events, Id,
+    Index, Key, Name, NamePart, NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table,
+    ToName, Transaction,
 };
 pub use jobs::schedule::slots::Schedule;
 pub use jobs::worker::job::Job;

@@ -54,6 +54,7 @@ pub fn all() -> Vec<Endpoint> {
         DELETE "/v1/compact/hold" => compact::release, Operator(Administer);
         GET "/v1/tables" => tables::list, Only(Read);
         GET "/v1/tables/{*table}" => tables::rows::list, Keys(Read, Table);
+        POST "/v1/tables/{*table}" => tables::check::check, Keys(Read, Table), JsonBody;
         GET "/v1/indexes" => indexes::list, Only(Read);
         POST "/v1/indexes/{*index}" => indexes::query::query, Keys(Read, Index), JsonBody;
         PUT "/v1/indexes/{*index}" => indexes::create, Operator(Administer);

@@ -9,6 +9,7 @@
 mod argument;
 #[doc(hidden)]
 pub mod backend;
+mod blob;
 mod error;
 mod event;
 mod id;
@@ -35,8 +36,10 @@ use std::sync::Arc;
 
 pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
+pub use blob::Blob;
 pub use error::{Error, Result};
 pub use event::Event;
+pub use hearthdb_api::columns::ColumnType;
 pub use hearthdb_api::error::{Code, Outcome};
 use http::request::Parts;
 pub use id::Id;
@@ -46,6 +49,7 @@ pub use list::List;
 pub use name::{Name, NamePart, NamePrefix, ToName};
 pub use queue::Queue;
 pub use read::Get;
+pub use schema::table::Column;
 pub use selection::{ByName, ByValue, Selection};
 pub use transaction::enqueue::Enqueue;
 pub use transaction::live::QueryResult;

@@ -54,6 +54,7 @@ REQUESTS = {
     "PUT /age": ("/age", {"name": "app/k", "age": 1}),
     "POST /v1/txn": ("/v1/txn", {"then": [{"op": "get", "key": "app/k"}]}),
     "POST /v1/batch": ("/v1/batch", {"operations": [{"op": "delete", "key": "app/k"}]}),
+    "POST /v1/tables/{table}": ("/v1/tables/app/", {"rows": []}),
     "POST /v1/indexes/{index}": ("/v1/indexes/app/:by:a?limit=0", {}),
     "PUT /v1/kv/{key}": (f"/v1/kv/app/leased?session={LEASE}", None),
     "DELETE /v1/sessions/{id}": (f"/v1/sessions/{UNKNOWN}", None),

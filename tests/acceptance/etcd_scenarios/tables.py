@@ -16,6 +16,7 @@ import threading
 import duckdb
 import requests
 
+from . import sql_answers
 from .patroni import POSTGRES
 from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, run, wait_until
 
@@ -83,6 +84,11 @@ class Shell:
         blocks = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
         ensure(blocks, f"{heading} has no commands")
         return self.run("bash", "-euo", "pipefail", "-c", "\n".join(blocks))
+
+    def call(self, function, *arguments):
+        """Runs a shell function of the guide."""
+        definition = re.search(rf"^{function}\(\) {{.*?^}}", GUIDE.read_text(), re.DOTALL | re.MULTILINE)[0]
+        return self.run("bash", "-euc", f'{definition}; {function} "$@"', "bash", *arguments)
 
     def request(self, method, path, **options):
         response = requests.request(method, self.url + path, timeout=TIMEOUT_SECONDS, **options)
@@ -158,12 +164,72 @@ def lookups(shell):
         found = [row["payment_id"] for row in shell.rows("table", "find", "payment", *arguments)]
         ensure_equal(condition, list(map(int, shell.psql(query).split())), found)
 
-    names = "Customer 1", "new", "Customer 2", 1.5
-    lines = (json.dumps({"customer_id": 301 + at, "name": name}) for at, name in enumerate(names))
+    names = "Customer 1", "new", "Customer 2"
+    required = {"active": True, "joined": "2026-01-01"}
+    lines = (json.dumps({"customer_id": 301 + at, "name": name} | required) for at, name in enumerate(names))
     error = shell.hearth("table", "import", "customer", "--primary-key=customer_id", "--overwrite",
                          stdin="\n".join(lines), status=1)
-    ensure_equal(error, ["1", "3", "4"], re.findall(r"line (\d):", error))
+    ensure_equal(error, ["1", "3"], re.findall(r"line (\d):", error))
     ensure_equal("the valid row", 1, len(shell.rows("table", "find", "customer", "name=new")))
+
+
+def corrections(shell):
+    """a row is changed by column or deleted, and no command stores a wrong type or drops a column"""
+    def refuses(reason, *arguments, **options):
+        error = shell.hearth(*arguments, status=1, **options)
+        ensure(reason in error, f"{arguments}: {error}")
+
+    key = f"payment/{7:020}"
+    shell.request("PUT", f"/v1/kv/{key}?ttl=1h", data='{"customer_id":1, "amount":2.50,"paid_at":"2026-01-01","newer":1.10}')
+    printed = shell.hearth("table", "set", "payment", "7", "amount=3.10", "customer_id=1")
+    ensure(printed.startswith("amount: 2.50 -> 3.10\npayment 7 updated"), printed)
+    stored = shell.request("GET", f"/v1/kv/{key}")
+    ensure_equal("the row", '{"customer_id":1,"amount":3.10,"paid_at":"2026-01-01","newer":1.10}', stored.text)
+    ensure("hearth-expires-in" in stored.headers, "the TTL was lost")
+    ensure("payment 7  amount: 2.50 -> 3.10" in shell.hearth("kv", "changes", key), "the key is not plain")
+    ensure("refunded_at" not in shell.rows("table", "get", "payment", "7")[0], "a null was invented")
+
+    refuses("amount must be a number", "table", "set", "payment", "7", "amount=many")
+    refuses("amonut does not exist", "table", "set", "payment", "7", "amonut=1")
+    overwrite = "table", "import", "payment", "--primary-key=payment_id", "--overwrite"
+    row = {"payment_id": 7, "customer_id": 1, "amount": 1, "paid_at": "2026-01-01"}
+    refuses("would lose its columns newer", *overwrite, stdin=json.dumps(row))
+    refuses("paid_at must be a time", *overwrite, stdin=json.dumps(row | {"paid_at": 5}))
+    refuses("are required", *overwrite, stdin='{"payment_id":7,"amount":1}')
+    refuses("has no field custmer", "index", "create", "payment/:by:custmer")
+    refuses("Write paid_at::time", "index", "create", "payment/:by:paid_at")
+    ensure_equal("the row", stored.text, shell.request("GET", f"/v1/kv/{key}").text)
+
+    ensure("amount: 3.10" in shell.hearth("table", "delete", "payment", "7"), "the row is not shown")
+    shell.hearth("table", "get", "payment", "7", status=3)
+
+
+def application_rows(shell):
+    """the bytes, times and decimals of the common crates arrive in PostgreSQL unchanged"""
+    noon = "2027-01-09 12:00:00.5Z"
+    # The stored JSON, the type in the catalog, the type in PostgreSQL, and the value there.
+    columns = {
+        "blob": ("AP8Q", "bytes", "bytea", r"\x00ff10"),
+        "vector": ([0, 255, 16], "bytes", "bytea", r"\x00ff10"),
+        "chrono": ("2027-01-09T12:00:00.500Z", "time", "timestamptz", noon),
+        "naive": ("2027-01-09T12:00:00.500", "time", "timestamp", noon),
+        "jiff": ("2027-01-09T13:00:00.5+01:00[Europe/Berlin]", "time", "timestamptz", noon),
+        "numbers": ([2027, 9, 6, 30, 0, 500_000_000, -5, -30, 0], "time", "timestamptz", noon),
+        "readable": ("2027-01-09 12:00:00.5 +00:00:00", "time", "timestamptz", noon),
+        "day": ([2027, 9], "time", "date", "2027-01-09"),
+        "ancient": ("-0043-03-15T00:00:00Z", "time", "timestamptz", "0044-03-15 00:00Z BC"),
+        "price": ("0.1234567890123456789012345678", "decimal", "numeric", "0.1234567890123456789012345678"),
+    }
+    types = {name: {"type": column[1]} for name, column in columns.items()}
+    entry = {"key": ["string"], "columns": list(columns), "types": types}
+    shell.request("PUT", "/v1/kv/hearth/tables/login/", json=entry)
+    shell.request("PUT", "/v1/kv/login/a", json={name: column[0] for name, column in columns.items()})
+    shell.psql(f"CREATE TABLE login (id text, {', '.join(f'{name} {it[2]}' for name, it in columns.items())})")
+    shell.call("move_out", "login")
+    for name, column in columns.items():
+        ensure_equal(name, "t\n", shell.psql(f"SELECT {name} = '{column[3]}' FROM login"))
+    query = "SELECT unixepoch(jiff) AS a, unixepoch(numbers) AS b, naive = readable AS c, length(blob) AS d FROM login"
+    ensure_equal("SQL", [{"a": 1799496000, "b": 1799496000, "c": 1, "d": 3}], shell.rows("sql", query))
 
 
 def snapshots(shell):
@@ -249,6 +315,6 @@ def prompt(shell):
 
 def check(sandbox, cluster):
     shell = Shell(sandbox, cluster)
-    for test in round_trip, reports, other_readers, lookups, snapshots, prompt:
+    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, snapshots, prompt:
         test(shell)
         sandbox.passed(test.__doc__)

@@ -32,8 +32,8 @@ use hearthdb_store::backend::{
     Projection, SequencedKey, Write, Written,
 };
 pub use hearthdb_store::{
-    Add, Argument, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error, Event,
-    Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome, Put,
+    Add, Argument, Blob, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error,
+    Event, Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome, Put,
     QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut,
     Watch,
 };

@@ -5,12 +5,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::history::{Change, ChangeCount, KeyEvent, KeyVersion, Transaction};
+use hearth_client::kv::Consistency;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
+use hearth_client::tables::TableSummary;
 use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::format::{format_local_time, preview_value};
 use super::moment::{Moment, find_clock_problem, first_keys};
+use crate::commands::table::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::format_count;
@@ -22,11 +25,14 @@ const ROWS_PER_WRITE: usize = 1000;
 
 /// Lists the transactions of a period, oldest first.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "TIME is local, and up to a second early. To undo a transaction, pass its \
+#[command(
+    after_help = "TIME is local, and up to a second early. A row is shown as for `hearth table get`, such as \
+        `users 148`. To undo a transaction, pass its \
         revision to `hearth kv revert --revision`. The keys of queues and jobs are listed only with \
         their own prefix.\n\
         With -o json, one line per change: {\"revision\",\"time\",\"key\",\"event\",\"fields\",\"before\",\
-        \"after\"}. With --summary, one per minute and table, as in GET /v1/changes/summary.")]
+        \"after\"}. With --summary, one per minute and table, as in GET /v1/changes/summary."
+)]
 pub struct Changes {
     /// Key prefix [default: all keys]
     prefix: Option<String>,
@@ -87,6 +93,7 @@ async fn print_changes(
     output: &mut Output<'_>,
 ) -> Result<bool, Failure> {
     let mut table = StreamingTable::new(["REVISION", "TIME", "EVENT", "KEY", "CHANGE"]);
+    let tables = read_tables(client, output).await;
     let (mut rows, mut last_revision) = (Vec::new(), None);
     while let Some((_, part)) = stream.next(client).await? {
         let is_first = last_revision.replace(part.revision) != Some(part.revision);
@@ -95,7 +102,7 @@ async fn print_changes(
             continue;
         }
         let mut time = is_first.then(|| format_local_time(part.time.as_deref(), "%F %T"));
-        for [event, key, change] in to_rows(&part) {
+        for [event, key, change] in to_rows(&part, &tables) {
             rows.push([
                 part.revision.to_string(),
                 time.take().unwrap_or_default(),
@@ -114,7 +121,15 @@ async fn print_changes(
     Ok(last_revision.is_none())
 }
 
-fn to_rows(part: &Transaction) -> Vec<[String; 3]> {
+/// Returns the tables for plain keys. The history must be readable without them.
+pub(super) async fn read_tables(client: &Client, output: &mut Output<'_>) -> Vec<TableSummary> {
+    let tables = client.tables(Consistency::Local).await;
+    let warn =
+        |error: &Error| output.note(&format!("the keys are shown as they are stored: {error}"));
+    tables.inspect_err(warn).map(|tables| tables.items).unwrap_or_default()
+}
+
+fn to_rows(part: &Transaction, tables: &[TableSummary]) -> Vec<[String; 3]> {
     let mut rows = Vec::new();
     if !part.reverts.is_empty() {
         let reverted = part.reverts.iter().map(|it| {
@@ -124,9 +139,12 @@ fn to_rows(part: &Transaction) -> Vec<[String; 3]> {
         rows.push(["revert".to_owned(), String::new(), abbreviate(reverted.collect())]);
     }
     let changes = part.changes.iter();
-    rows.extend(changes.map(|it| [event_name(it).to_owned(), it.key.clone(), describe(it)]));
+    rows.extend(
+        changes.map(|it| [event_name(it).to_owned(), plain_key(tables, &it.key), describe(it)]),
+    );
     if part.other_changes > 0 && part.changes.iter().any(|it| it.event != KeyEvent::Expire) {
-        let others = describe_others(part.other_changes, &part.other_keys);
+        let keys = Vec::from_iter(part.other_keys.iter().map(|key| plain_key(tables, key)));
+        let others = describe_others(part.other_changes, &keys);
         rows.push([String::new(), String::new(), format!("also changed {others}")]);
     }
     rows

@@ -1,58 +1,84 @@
 //! Maps columns and cells to SQLite's types, and back.
 
-use rusqlite::types::ValueRef;
+use hearth_client::tables::ColumnType;
+use rusqlite::types::{Value, ValueRef};
 
+use super::functions::INSTANT;
 use crate::commands::table::rows::ValueType::{
-    Blob, Boolean, DecimalText, Float, InexactNumber, Integer, IntegerText, Nested, Text,
-    WideInteger,
+    Blob, Boolean, Float, InexactNumber, Integer, WideInteger,
 };
-use crate::commands::table::rows::{Cell, Column, Number};
+use crate::commands::table::rows::{Cell, Column, Number, to_exact_float};
+use crate::commands::table::time::TimeStyle;
+use crate::support::text::escape_control_chars;
+
+/// The program that is to read a table's definition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reader {
+    Hearth,
+    /// It lacks our collation. Times in UTC still sort correctly as text.
+    OtherProgram,
+}
+
+/// Returns the statement that creates a table. Comments give the catalog's types.
+pub(super) fn definition(table: &str, columns: &[Column], reader: Reader) -> String {
+    let mut definition = format!("CREATE TABLE {} (\n", quote_name(table));
+    for (position, column) in columns.iter().enumerate() {
+        let mut line = format!("  {} {}", quote_name(&column.name), affinity(column));
+        if column.info.r#type == ColumnType::Time && reader == Reader::Hearth {
+            line += &format!(" COLLATE {INSTANT}");
+        }
+        let comma = if position + 1 < columns.len() { "," } else { "" };
+        definition += &format!("{}{comma} -- {}", line.trim_end(), column.info.r#type);
+        if let Some(default) = column.info.default.as_ref().filter(|json| *json != "null") {
+            definition += &format!(", default {}", escape_control_chars(default));
+        }
+        definition.push('\n');
+    }
+    definition + ")"
+}
+
+pub(super) fn quote_name(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\"").replace('\0', r"\0"))
+}
 
 /// Returns the type whose affinity changes no value of `column`. With one, `id = '148'` finds the
 /// integer, and `price / 2` is not an integer division in the rows that have a whole price.
-pub(super) fn declared_type(column: &Column) -> &'static str {
-    if column.has_only(&[Boolean, Integer, WideInteger]) {
-        "INTEGER"
-    } else if column.has_only(&[Integer, Float]) {
-        "REAL"
-    } else if column.has_only(&[IntegerText, DecimalText, Text, Nested]) {
-        "TEXT"
-    } else if column.has_only(&[Blob]) {
-        "BLOB"
-    } else {
-        ""
+fn affinity(column: &Column) -> &'static str {
+    match column.info.r#type {
+        ColumnType::Time | ColumnType::Json => "TEXT",
+        ColumnType::Bytes => "BLOB",
+        _ if column.has_any(&[InexactNumber]) => "",
+        ColumnType::Decimal | ColumnType::Float => "REAL",
+        _ if column.has_only(&[Boolean, Integer, WideInteger]) => "INTEGER",
+        _ if column.has_only(&[Integer, Float]) => "REAL",
+        _ if column.has_only(&[Blob]) => "BLOB",
+        _ if column.has_any(&[Boolean, Integer, WideInteger, Float, Blob]) => "",
+        _ => "TEXT",
     }
 }
 
-/// Returns the reason why a comparison or a sum of `column` may mislead, as the end of a sentence.
-pub(super) fn warning(column: &Column) -> Option<&'static str> {
-    if column.has_any(&[InexactNumber]) {
-        Some(
-            "has numbers that SQLite cannot represent. They are text: exact when printed, rounded in \
-             arithmetic, and greater than any number. To compare them, use CAST(… AS REAL)",
-        )
-    } else if column.has_any(&[DecimalText]) || column.has_only(&[IntegerText]) {
-        Some("has numbers in strings, which sort as text. To compare them, use CAST(… AS REAL)")
-    } else if column.has_any(&[Integer, WideInteger, Float]) && column.has_any(&[IntegerText, Text])
-    {
-        Some("has both numbers and text. Any text is greater than any number, and equal to none")
-    } else {
-        None
-    }
-}
-
-pub(super) fn to_sql<'a>(cell: &'a Cell<'_>) -> ValueRef<'a> {
-    match cell {
-        Cell::Null => ValueRef::Null,
-        Cell::Boolean(value) => ValueRef::Integer((*value).into()),
-        Cell::Number(text) => match Number::parse(text) {
-            Number::Integer(integer) => ValueRef::Integer(integer),
-            Number::Float(float) => ValueRef::Real(float),
-            Number::Inexact => ValueRef::Text(text.as_bytes()),
+pub(super) fn to_sql(column: &Column, cell: &Cell<'_>) -> Value {
+    match (column.info.r#type, &*column.decode(cell, TimeStyle::Sqlite)) {
+        (_, Cell::Null | Cell::Absent) => Value::Null,
+        (ColumnType::Json, cell) => Value::Text(cell.to_json()),
+        (ColumnType::Decimal | ColumnType::Float, Cell::Number(text) | Cell::Text(text)) => {
+            match &**text {
+                "Infinity" => Value::Real(f64::INFINITY),
+                "-Infinity" => Value::Real(f64::NEG_INFINITY),
+                _ => {
+                    to_exact_float(text).map_or_else(|| Value::Text(text.to_string()), Value::Real)
+                }
+            }
+        }
+        (_, Cell::Boolean(value)) => Value::Integer((*value).into()),
+        (_, Cell::Number(text)) => match Number::parse(text) {
+            Number::Integer(integer) => Value::Integer(integer),
+            Number::Float(float) => Value::Real(float),
+            Number::Inexact => Value::Text(text.to_string()),
         },
-        Cell::Text(text) => ValueRef::Text(text.as_bytes()),
-        Cell::Nested(json) => ValueRef::Text(json.as_bytes()),
-        Cell::Blob(bytes) => ValueRef::Blob(bytes),
+        (_, Cell::Text(text)) => Value::Text(text.to_string()),
+        (_, Cell::Nested(json)) => Value::Text((*json).to_owned()),
+        (_, Cell::Blob(bytes)) => Value::Blob(bytes.to_vec()),
     }
 }
 
@@ -67,6 +93,6 @@ pub(super) fn from_sql(value: ValueRef<'_>) -> Cell<'_> {
             Cell::Text(if float > 0.0 { "Infinity" } else { "-Infinity" }.into())
         }
         ValueRef::Text(bytes) => Cell::from_bytes(bytes),
-        ValueRef::Blob(bytes) => Cell::Blob(bytes),
+        ValueRef::Blob(bytes) => Cell::Blob(bytes.into()),
     }
 }

@@ -12,9 +12,13 @@ use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use rusqlite::{Batch, Connection, ErrorCode, InterruptHandle, Statement, params_from_iter};
 
-use super::columns::{declared_type, from_sql, to_sql, warning};
+use super::columns::{Reader, definition, from_sql, quote_name, to_sql};
+use super::dialect;
+use super::functions::{self, RuntimeWarning};
+use super::tokens::Tokens;
+use super::warnings::{ColumnUse, inexact_warning};
 use crate::commands::table::printer::{Layout, Printer};
-use crate::commands::table::rows::{Cell, Rows};
+use crate::commands::table::rows::{Cell, Column, Rows};
 use crate::commands::table::snapshot::Snapshot;
 use crate::commands::table::{find_table, require_table, table_names};
 use crate::support::failure::Failure;
@@ -27,8 +31,8 @@ const CACHE_KIB: u32 = 256 << 10;
 const SPINNER_INTERVAL: Duration = Duration::from_millis(200);
 const KEYS_TABLE: &str = "kv";
 const AGES_TABLE: &str = "ages";
-const READ_ONLY: &str = "hearth sql is read-only, and runs only SELECT. To change rows, use the \
-    console or `hearth table import`";
+const READ_ONLY: &str = "hearth sql is read-only, and runs only SELECT. To change rows, use \
+    `hearth table set`, `hearth table delete` or the console";
 pub(super) const INTERRUPTED: &str = "the query was interrupted";
 const NO_SCHEMA: &str = "PRAGMA and sqlite_schema are not available. Use .tables and .schema";
 
@@ -43,19 +47,16 @@ pub(super) struct Database {
     evicted: Vec<String>,
     /// The tables and columns that SQLite has found in statements. Its callback must be `Send`.
     reads: mpsc::Receiver<(String, String)>,
+    runtime_warning: RuntimeWarning,
     has_answered: bool,
 }
 
 struct LoadedTable {
     name: String,
-    definition: String,
-    warnings: Vec<Warning>,
-}
-
-struct Warning {
-    /// `None` if it is about the whole table.
-    column: Option<String>,
-    text: String,
+    columns: Vec<Column>,
+    rows: u64,
+    /// The warnings about the whole table.
+    warnings: Vec<String>,
 }
 
 impl From<rusqlite::Error> for Failure {
@@ -96,8 +97,12 @@ fn statement_failure(script: &str, error: rusqlite::Error) -> Failure {
     let position = script.len().saturating_sub(sql.len()) + usize::try_from(*offset).unwrap_or(0);
     let line = 1 + script.bytes().take(position).filter(|byte| *byte == b'\n').count();
     let place = if script.trim().contains('\n') { format!("line {line}: ") } else { String::new() };
-    let hint = if msg.starts_with("no such column") { "" } else { ". The dialect is SQLite's" };
-    Failure::Failed(format!("{place}{msg}{hint}"))
+    let mut sentences = dialect::hints(&Tokens::new(sql));
+    if !sentences.is_empty() || !msg.starts_with("no such column") {
+        sentences.insert(0, "The dialect is SQLite's".to_owned());
+    }
+    sentences.insert(0, format!("{place}{msg}"));
+    Failure::Failed(sentences.join(". "))
 }
 
 impl Database {
@@ -107,6 +112,8 @@ impl Database {
         connection.execute_batch(&format!("PRAGMA cache_size = -{CACHE_KIB}"))?;
         // Otherwise, a misspelt "column" is taken for a string.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_DQS_DML, false)?;
+        let runtime_warning = RuntimeWarning::default();
+        functions::register(&connection, &runtime_warning)?;
         let (sender, reads) = mpsc::channel();
         connection.authorizer(Some(move |context: AuthContext<'_>| match context.action {
             // Some pragmas take effect while they are parsed. Others would miss the unloaded tables.
@@ -125,6 +132,7 @@ impl Database {
             tables: BTreeMap::new(),
             evicted: Vec::new(),
             reads,
+            runtime_warning,
             has_answered: false,
         })
     }
@@ -153,7 +161,13 @@ impl Database {
                 Ok(None) => return Ok(()),
                 // The batch then tries the same statement again.
                 Err(error) => match missing_table(&error) {
-                    Some(name) if !self.has_loaded(&name) => self.load(&name, output).await?,
+                    Some(name) if !self.has_loaded(&name) => match dialect::replacement(&name) {
+                        // A function in FROM is taken for a table.
+                        Some(hint) if find_table(&self.snapshot.tables, &name)?.is_none() => {
+                            return Err(Failure::Failed(format!("no such table: {name}. {hint}")));
+                        }
+                        _ => self.load(&name, output).await?,
+                    },
                     _ => return Err(statement_failure(script, error)),
                 },
             }
@@ -181,6 +195,10 @@ impl Database {
         if reads.iter().any(|(table, column)| is_internal(table) && column != "ROWID") {
             return Err(Failure::Failed(NO_SCHEMA.to_owned()));
         }
+        let tokens = Tokens::new(&statement.expanded_sql().unwrap_or_default());
+        dialect::check_casts(&tokens).map_err(Failure::Failed)?;
+        let warnings = self.find_warnings(&reads, &tokens)?;
+        self.runtime_warning.take();
         let names = Vec::from_iter(statement.column_names().map(str::to_owned));
         let positions = 0..names.len();
         let mut printer = Printer::new(layout, names);
@@ -198,17 +216,46 @@ impl Database {
         printer.flush(output)?;
         output.flush()?;
         self.has_answered = true;
+        warnings
+            .iter()
+            .chain(&self.runtime_warning.take())
+            .for_each(|warning| output.note(warning));
+        Ok(())
+    }
 
+    /// Returns the warnings for a statement that reads these tables and columns.
+    fn find_warnings(
+        &self,
+        reads: &BTreeSet<(String, String)>,
+        tokens: &Tokens,
+    ) -> Result<Vec<String>, Failure> {
+        let read_columns = &reads.iter().map(|(_, column)| column.to_ascii_lowercase()).collect();
+        let mut warnings = Vec::new();
         for (name, table) in &self.tables {
             let of_table = reads.iter().filter(|(table, _)| table == name);
-            let columns = Vec::from_iter(of_table.map(|(_, column)| column));
-            for Warning { column, text } in &table.warnings {
-                if column.as_ref().map_or(!columns.is_empty(), |column| columns.contains(&column)) {
-                    output.note(text);
+            let names = Vec::from_iter(of_table.map(|(_, column)| column));
+            if !names.is_empty() {
+                warnings.extend(table.warnings.iter().cloned());
+            }
+            for column in table.columns.iter().filter(|column| names.contains(&&column.name)) {
+                let column_use = ColumnUse { column, rows: table.rows, tokens, read_columns };
+                let mut endings = column_use.warnings();
+                if let Some(mut survey) = column_use.json_survey() {
+                    let query =
+                        format!("SELECT {} FROM {}", quote_name(&column.name), quote_name(name));
+                    let mut statement = self.connection.prepare(&query)?;
+                    let mut rows = statement.query([])?;
+                    while let Some(row) = rows.next()? {
+                        survey.add(row.get_ref(0)?.as_str().unwrap_or("null"));
+                    }
+                    endings.extend(column_use.json_warning(&survey));
                 }
+                warnings.extend(
+                    endings.iter().map(|it| format!("{}.{} {it}", table.name, column.name)),
+                );
             }
         }
-        Ok(())
+        Ok(warnings)
     }
 
     async fn run_command(
@@ -239,8 +286,10 @@ impl Database {
                     if !self.has_loaded(&name) {
                         self.load(&name, output).await?;
                     }
-                    let loaded = self.tables.get(&name.to_ascii_lowercase());
-                    output.write_key(loaded.map_or("", |table| &table.definition))?;
+                    if let Some(table) = self.tables.get(&name.to_ascii_lowercase()) {
+                        let text = definition(&table.name, &table.columns, Reader::Hearth) + ";";
+                        text.lines().try_for_each(|line| output.write_key(line))?;
+                    }
                 }
                 Ok(())
             }
@@ -256,8 +305,16 @@ impl Database {
         for name in table_names(&self.snapshot.tables) {
             self.load(&name, output).await?;
         }
-        let warnings = self.tables.values().flat_map(|table| &table.warnings);
-        warnings.for_each(|warning| output.note(&warning.text));
+        for table in self.tables.values() {
+            table.warnings.iter().for_each(|warning| output.note(warning));
+            for column in &table.columns {
+                let warnings =
+                    [column.type_warning(), column.absence_warning(), inexact_warning(column)];
+                for warning in warnings.into_iter().flatten() {
+                    output.note(&format!("{}.{} {warning}", table.name, column.name));
+                }
+            }
+        }
         Ok(())
     }
 
@@ -321,38 +378,25 @@ impl Database {
         mut rows: Rows,
         warnings: Vec<String>,
     ) -> Result<(), Failure> {
-        let columns = Vec::from_iter(rows.visible_columns().map(|column| {
-            format!("{} {}", quote_name(&column.name), declared_type(column)).trim_end().to_owned()
-        }));
+        let columns = Vec::from_iter(rows.visible_columns().cloned());
         let table = quote_name(name);
-        let definition = format!("CREATE TABLE {table} ({});", columns.join(", "));
         let parameters = vec!["?"; columns.len()].join(",");
 
         let transaction = self.connection.unchecked_transaction()?;
-        transaction.execute_batch(&definition)?;
+        transaction.execute_batch(&definition(name, &columns, Reader::Hearth))?;
         let mut insert =
             transaction.prepare(&format!("INSERT INTO {table} VALUES ({parameters})"))?;
         let bar = progress_bar(rows.count, "rows loaded");
         rows.for_each(|cells| {
             bar.inc(1);
-            Ok(insert.execute(params_from_iter(cells.iter().map(to_sql))).map(drop)?)
+            let values = columns.iter().zip(cells).map(|(column, cell)| to_sql(column, cell));
+            Ok(insert.execute(params_from_iter(values)).map(drop)?)
         })?;
         drop(insert);
         transaction.commit()?;
 
-        let of_columns = rows.visible_columns().filter_map(|column| {
-            let text = format!("{name}.{} {}", column.name, warning(column)?);
-            Some(Warning { column: Some(column.name.clone()), text })
-        });
-        let warnings = warnings
-            .into_iter()
-            .map(|text| Warning { column: None, text })
-            .chain(of_columns)
-            .collect();
-        self.tables.insert(
-            name.to_ascii_lowercase(),
-            LoadedTable { name: name.to_owned(), definition, warnings },
-        );
+        let table = LoadedTable { name: name.to_owned(), columns, rows: rows.count, warnings };
+        self.tables.insert(name.to_ascii_lowercase(), table);
         Ok(())
     }
 
@@ -376,6 +420,16 @@ impl Database {
             let file = tempfile::NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
             let name = file.path().to_str().ok_or("the path is not UTF-8")?;
             self.connection.execute("VACUUM INTO ?", [name])?;
+            let copy = Connection::open(name)?;
+            copy.execute_batch("PRAGMA writable_schema = ON")?;
+            for table in self.tables.values() {
+                let portable = definition(&table.name, &table.columns, Reader::OtherProgram);
+                copy.execute(
+                    "UPDATE sqlite_schema SET sql = ? WHERE name = ?",
+                    [&portable, &table.name],
+                )?;
+            }
+            copy.close().map_err(|(_, error)| error)?;
             file.as_file().sync_all()?;
             Ok(file.persist_noclobber(&target).map(drop)?)
         };
@@ -385,8 +439,4 @@ impl Database {
         output.note(&format!("{tables} of revision {revision} saved to {}", path.display()));
         Ok(())
     }
-}
-
-fn quote_name(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\"").replace('\0', r"\0"))
 }

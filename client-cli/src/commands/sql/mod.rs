@@ -5,7 +5,11 @@
 
 mod columns;
 mod database;
+mod dialect;
+mod functions;
 mod prompt;
+mod tokens;
+mod warnings;
 
 use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
@@ -27,10 +31,12 @@ const SCRIPT_BYTES_MAX: u64 = 16 << 20;
         hearth sql --at '1h ago' --csv 'SELECT * FROM users WHERE id = 148'\n  \
         hearth sql .tables\n\n\
         The columns of a table are the parts of its key, and the top-level fields of its rows. Nested \
-        values are JSON text, and booleans are 1 and 0. The table `kv` has all keys, and `ages` the age \
+        values are JSON text, booleans are 1 and 0, and times are in UTC and compare as instants. A row \
+        that lacks a column gets its default. The table `kv` has all keys, and `ages` the age \
         lists. Each table that a statement names is read whole, into temporary files in TMPDIR.\n\n\
-        A number that SQLite cannot represent stays exact as text, and a query that reads its column \
-        prints a warning. With -o json, one line per row.")]
+        A statement prints a warning if its answer on numbers, times or defaults may differ from \
+        PostgreSQL's. For exact arithmetic, use decimal_sum, decimal_avg, decimal_add, decimal_sub, \
+        decimal_mul, decimal_div and decimal_round. With -o json, one line per row.")]
 pub struct Sql {
     /// The statements, or .tables or .schema [TABLE] [default: read stdin, or show a prompt]
     statement: Option<String>,

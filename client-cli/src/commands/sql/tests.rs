@@ -54,6 +54,15 @@ async fn queries_match_transcript() {
         &["SELECT count(*) FROM main.t; SELECT value FROM t, json_each(tags);"],
         &["SELECT id FROM t WHERE 0"],
         &["SELECT 1e999, 0.1 + 0.2, sum(price) FROM t"],
+        &[
+            "SELECT decimal_sum(big), decimal_mul(0.1, 3), decimal_round(2.675, 2), decimal_div(1, 3) FROM t",
+        ],
+        &["SELECT decimal_add('1e999999999', 1)"],
+        &["SELECT decimal_div(1, 0)"],
+        &[
+            "SELECT instant('2027-01-09T13:00:00.50+01:00[Europe/Berlin]') AS a, instant('[2027,9]') AS b",
+        ],
+        &["SELECT * FROM generate_series(1, 3)"],
         &[".tables"],
         &[".schema t"],
         &[".dump"],

@@ -1,11 +1,13 @@
 //! `hearth table export`
 
+use hearth_client::tables::ColumnType;
 use serde_json::value::RawValue;
 
 use super::printer::{Layout, Printer};
 use super::require_table;
 use super::rows::{Cell, Column, ValueType};
 use super::snapshot::SnapshotArgs;
+use super::time::TimeStyle;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -13,12 +15,14 @@ use crate::support::text::format_count;
 
 /// PostgreSQL's limit.
 const ARRAY_DIMENSIONS_MAX: usize = 6;
+const ARRAYS_AND_OBJECTS: [ValueType; 2] = [ValueType::Nested, ValueType::TimeArray];
 
 /// Prints the rows of one revision, with a column for each part of the key and each field.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "The output is CSV with a header or, with -o json, one object per line. \
-        Numbers are printed as they are stored. In CSV, null is an empty field without quotes, and a \
-        column that has an array or an object is JSON. Nothing is printed until all rows have been \
+        Numbers are printed as they are stored. A row that lacks a column gets its default. In CSV, null \
+        is an empty field without quotes, a time is RFC 3339 in UTC, bytes are written as in \\x00ff, \
+        and a column that has an array or an object is JSON. Nothing is printed until all rows have been \
         read, into a temporary file in TMPDIR. TTLs are not exported: to copy a table between \
         clusters, use `hearth kv export`.")]
 pub struct Export {
@@ -41,7 +45,10 @@ pub struct Export {
 /// The text of a column's cells.
 #[derive(Clone, Copy)]
 enum Encoding {
+    /// As it is stored.
     Plain,
+    /// A time or bytes, in the text that PostgreSQL reads.
+    Decoded,
     Json,
     Array,
     /// One dimension, whose elements are JSON.
@@ -77,10 +84,11 @@ impl Export {
             .for_each(|(column, name)| column.name = name.clone());
 
         let mut flat = snapshot.read_table(&table).await?;
-        if let Some(malformed) = flat.malformed {
+        if let Some(malformed) = &flat.malformed {
             return Err(Failure::Failed(format!("{malformed}. Correct or delete such rows")));
         }
         flat.renamed.iter().for_each(|warning| output.note(warning));
+        flat.type_warnings().for_each(|warning| output.note(&warning));
         let names = flat.rows.names();
         if let Some(unknown) = self.array.iter().chain(&self.jsonb).find(|it| !names.contains(it)) {
             let names = names.join(", ");
@@ -88,14 +96,18 @@ impl Export {
                 "there is no column {unknown}. Use one of: {names}"
             )));
         }
-        let encodings = flat.rows.visible_columns().map(|column| self.encoding_of(column, layout));
+        let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
+        for column in columns.iter().filter(|_| layout == Layout::Csv) {
+            print_warnings(column, output);
+        }
+        let encodings = columns.iter().map(|column| self.encoding_of(column, layout));
         let encodings = encodings.collect::<Result<Vec<_>, _>>()?;
 
-        let mut printer = Printer::new(layout, names.clone());
+        let mut printer = Printer::new(layout, names);
         flat.rows.for_each(|cells| {
             let encoded =
-                cells.iter().zip(&encodings).zip(&names).map(|((cell, encoding), name)| {
-                    encoding.encode(cell).map_err(|_| not_arrays(name))
+                cells.iter().zip(&encodings).zip(&columns).map(|((cell, encoding), column)| {
+                    encoding.encode(column, cell).map_err(|_| not_arrays(&column.name))
                 });
             printer.row(&encoded.collect::<Result<Vec<_>, _>>()?, output)
         })?;
@@ -110,13 +122,33 @@ impl Export {
         let name = &column.name;
         let is_jsonb = self.jsonb.contains(name);
         if self.array.contains(name) {
-            if column.has_other_than(&[ValueType::Nested]) {
+            if column.has_other_than(&ARRAYS_AND_OBJECTS) {
                 return Err(not_arrays(name));
             }
             return Ok(if is_jsonb { Encoding::JsonArray } else { Encoding::Array });
         }
-        let is_json = is_jsonb || column.has_any(&[ValueType::Nested]);
-        Ok(if is_json && layout == Layout::Csv { Encoding::Json } else { Encoding::Plain })
+        Ok(match column.info.r#type {
+            _ if layout == Layout::Json => Encoding::Plain,
+            _ if is_jsonb => Encoding::Json,
+            ColumnType::Time | ColumnType::Bytes => Encoding::Decoded,
+            ColumnType::Json => Encoding::Json,
+            _ if column.has_any(&ARRAYS_AND_OBJECTS) => Encoding::Json,
+            _ => Encoding::Plain,
+        })
+    }
+}
+
+/// Says where the CSV may not mean what the application does.
+fn print_warnings(column: &Column, output: &mut Output<'_>) {
+    let name = &column.name;
+    if let Some(warning) = column.absence_warning() {
+        output.note(&format!("the column {name} {warning}"));
+    }
+    if column.info.r#type == ColumnType::Unknown && column.has_only(&[ValueType::TimeArray]) {
+        output.note(&format!(
+            "the column {name} has an unknown type, so its arrays are JSON. If they are times, state \
+             that with App::columns"
+        ));
     }
 }
 
@@ -125,9 +157,10 @@ fn not_arrays(column: &str) -> Failure {
 }
 
 impl Encoding {
-    fn encode<'a>(self, cell: &Cell<'a>) -> serde_json::Result<Cell<'a>> {
+    fn encode<'a>(self, column: &Column, cell: &'a Cell<'_>) -> serde_json::Result<Cell<'a>> {
         Ok(match (self, cell) {
-            (Self::Plain, _) | (_, Cell::Null) => cell.clone(),
+            (Self::Plain, _) | (_, Cell::Null | Cell::Absent) => cell.clone(),
+            (Self::Decoded, _) => column.decode(cell, TimeStyle::Rfc3339).into_owned(),
             (Self::Json, _) => Cell::Text(cell.to_json().into()),
             _ => Cell::Text(self.format_array(&cell.to_json(), ARRAY_DIMENSIONS_MAX)?.into()),
         })

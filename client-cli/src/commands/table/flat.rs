@@ -1,54 +1,22 @@
 //! Turns the stored keys and values of a table into flat rows.
 //!
 //! The columns are the parts of the key, the declared fields, and every other top-level field of any
-//! row. A row that is not an object is the column `value`.
+//! row. A row that is not an object is the column `value`. A row that lacks a column gets its default.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::fmt;
 
 use hearth_client::tables::TableSummary;
-use hearthdb_store::schema::{PlainPart, decode_plain_name};
-use serde::de::{MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use hearthdb_api::columns::VALUE_COLUMN;
+use hearthdb_store::schema::{Fields, PlainPart, decode_plain_name, has_type};
 use serde_json::value::RawValue;
 
-use super::rows::{Cell, Rows, make_unique};
+use super::plain_key;
+use super::rows::{Cell, RowTally, Rows, make_unique};
 use crate::support::failure::Failure;
-use crate::support::import::quote;
-use crate::support::text::format_count;
 
 /// Half of SQLite's limit.
-const COLUMNS_MAX: usize = 1000;
-pub(super) const VALUE_COLUMN: &str = "value";
-
-/// The members of a JSON object, in their order and with their exact text.
-pub(super) struct Fields<'a>(pub(super) Vec<(Cow<'a, str>, &'a RawValue)>);
-
-impl<'de> Deserialize<'de> for Fields<'de> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Self(Vec::with_capacity(16)))
-    }
-}
-
-impl<'de> Visitor<'de> for Fields<'de> {
-    type Value = Self;
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
-        /// A plain `Cow` never borrows.
-        #[derive(Deserialize)]
-        struct FieldName<'a>(#[serde(borrow)] Cow<'a, str>);
-
-        while let Some((FieldName(name), value)) = map.next_entry()? {
-            self.0.push((name, value));
-        }
-        Ok(self)
-    }
-}
+pub(super) const COLUMNS_MAX: usize = 1000;
 
 /// The rows of a table, and what a reader should know about them.
 pub(crate) struct FlatTable {
@@ -60,8 +28,15 @@ pub(crate) struct FlatTable {
 }
 
 impl FlatTable {
+    /// Describes the renamed columns and the malformed rows.
     pub(crate) fn warnings(&self) -> impl Iterator<Item = &String> {
         self.renamed.iter().chain(&self.malformed)
+    }
+
+    /// Describes each column that has values of another type.
+    pub(super) fn type_warnings(&self) -> impl Iterator<Item = String> {
+        let columns = self.rows.visible_columns();
+        columns.filter_map(|it| Some(format!("the column {} {}", it.name, it.type_warning()?)))
     }
 }
 
@@ -69,26 +44,31 @@ impl FlatTable {
 pub(crate) struct Flattener {
     table: TableSummary,
     rows: Rows,
-    /// The column of each field.
+    /// The column of each field and alias.
     positions: HashMap<String, usize>,
+    /// The columns whose default is not null, with that default.
+    defaults: Vec<(usize, Box<RawValue>)>,
     /// The columns of the fields that have the name of a part of the key, with that part. They stay
     /// hidden while they only repeat it.
     repeated_parts: Vec<(usize, usize)>,
-    malformed_rows: u64,
-    first_malformed: Option<String>,
+    all_rows: RowTally,
+    malformed_rows: RowTally,
 }
 
 impl Flattener {
     pub(crate) fn new(table: &TableSummary) -> Result<Self, Failure> {
         let mut flattener = Self {
             table: table.clone(),
-            rows: Rows::new(table.key.iter().map(|column| column.name.as_str())),
+            rows: Rows::new(table.key.iter().map(|part| (part.name.as_str(), part.column_type))),
             positions: HashMap::new(),
+            defaults: Vec::new(),
             repeated_parts: Vec::new(),
-            malformed_rows: 0,
-            first_malformed: None,
+            all_rows: RowTally::default(),
+            malformed_rows: RowTally::default(),
         };
-        table.columns.iter().try_for_each(|field| flattener.position_of(field).map(drop))?;
+        for field in table.columns.iter().chain(table.types.keys()) {
+            flattener.position_of(field)?;
+        }
         Ok(flattener)
     }
 
@@ -96,25 +76,41 @@ impl Flattener {
     pub(crate) fn push(&mut self, key: &[u8], value: &[u8]) -> Result<(), Failure> {
         let name = key.get(self.table.prefix.len()..).unwrap_or_default();
         let parts = str::from_utf8(name).ok().and_then(|it| decode_plain_name(&self.table.key, it));
-        let is_key_valid = parts.is_some();
-        let mut cells = Vec::with_capacity(self.rows.columns.len());
-        match parts {
-            Some(parts) => cells.extend(parts.into_iter().map(to_cell)),
-            None => cells.push(Cell::from_bytes(name)),
-        }
         let fields = parse_row(value);
-        if !is_key_valid || fields.is_none() {
-            self.malformed_rows += 1;
-            self.first_malformed.get_or_insert_with(|| String::from_utf8_lossy(key).into_owned());
+        let is_malformed = parts.is_none() || fields.is_none();
+        let fields =
+            fields.unwrap_or_else(|| vec![(VALUE_COLUMN.into(), "null", Cell::from_bytes(value))]);
+        let positions = fields.iter().map(|(field, ..)| self.position_of(field));
+        let positions = positions.collect::<Result<Vec<_>, _>>()?;
+        let row = || plain_key(std::slice::from_ref(&self.table), &String::from_utf8_lossy(key));
+        self.all_rows.add(row);
+        if is_malformed {
+            self.malformed_rows.add(row);
         }
-        let fields = fields.unwrap_or_else(|| vec![(VALUE_COLUMN.into(), Cell::from_bytes(value))]);
-        for (field, cell) in fields {
-            let position = self.position_of(&field)?;
-            cells.resize(self.rows.columns.len(), Cell::Null);
+
+        let mut cells = match parts {
+            Some(parts) => parts.into_iter().map(to_cell).collect(),
+            None => vec![Cell::from_bytes(name)],
+        };
+        cells.resize(self.rows.columns.len(), Cell::Absent);
+        for (position, default) in &self.defaults {
+            cells[*position] = Cell::from_json(default).unwrap_or(Cell::Absent);
+        }
+        for (position, (_, json, cell)) in positions.into_iter().zip(fields) {
+            let column = &mut self.rows.columns[position];
+            if !has_type(column.info.r#type, json) {
+                column.mistyped.add(row);
+            }
             if let Some((_, part)) = self.repeated_parts.iter().find(|it| it.0 == position) {
-                self.rows.columns[position].is_hidden &= cell.to_text() == cells[*part].to_text();
+                column.is_hidden &= cell.to_text() == cells[*part].to_text();
             }
             cells[position] = cell;
+        }
+        let fields = self.rows.columns.iter_mut().zip(&cells).skip(self.table.key.len());
+        for (column, cell) in fields {
+            if *cell == Cell::Absent && column.info.default.is_none() {
+                column.lacking.add(row);
+            }
         }
         self.rows.push(&cells)
     }
@@ -130,8 +126,15 @@ impl Flattener {
                 self.table.name
             )));
         }
-        let position = self.rows.add_column(field);
+        let info = self.table.types.get(field).cloned().unwrap_or_default();
+        let position = self.rows.columns.len();
+        self.positions.extend(info.aliases.iter().map(|alias| (alias.clone(), position)));
         self.positions.insert(field.to_owned(), position);
+        let default = info.default.clone().filter(|json| json != "null");
+        self.defaults
+            .extend(default.and_then(|json| Some((position, RawValue::from_string(json).ok()?))));
+        self.rows.add_column(field, info);
+        self.rows.columns[position].lacking = self.all_rows.clone();
         if let Some(part) = self.table.key.iter().position(|column| column.name == field) {
             self.repeated_parts.push((position, part));
             self.rows.columns[position].is_hidden = true;
@@ -150,12 +153,8 @@ impl Flattener {
                 "in {table}, another column is named {field}, so that field is the column {name}"
             )
         });
-        let malformed = self.first_malformed.map(|key| {
-            format!(
-                "{table} has {} with a key of another type or a value that is not JSON, such as {}",
-                format_count(self.malformed_rows, "row"),
-                quote(&key)
-            )
+        let malformed = self.malformed_rows.describe().map(|rows| {
+            format!("{table} has a key of another type, or a value that is not JSON, in {rows}")
         });
         FlatTable { renamed: renamed.collect(), malformed, rows: self.rows }
     }
@@ -169,12 +168,11 @@ fn to_cell<'a>(part: PlainPart) -> Cell<'a> {
     }
 }
 
-/// Returns the cells of a value by their fields, or `None` unless it is JSON.
-fn parse_row(value: &[u8]) -> Option<Vec<(Cow<'_, str>, Cell<'_>)>> {
-    let json = str::from_utf8(value).ok()?;
-    let fields = match json.trim_start().starts_with('{') {
-        true => serde_json::from_str::<Fields<'_>>(json).ok()?.0,
-        false => vec![(VALUE_COLUMN.into(), serde_json::from_str(json).ok()?)],
-    };
-    fields.into_iter().map(|(field, json)| Some((field, Cell::from_json(json).ok()?))).collect()
+/// Returns the name, the JSON and the cell of each field, or `None` unless the value is JSON.
+fn parse_row(value: &[u8]) -> Option<Vec<(Cow<'_, str>, &str, Cell<'_>)>> {
+    let Fields(fields) = Fields::parse(str::from_utf8(value).ok()?)?;
+    let cells = fields
+        .into_iter()
+        .map(|(name, json)| Some((name, json.get(), Cell::from_json(json).ok()?)));
+    cells.collect()
 }

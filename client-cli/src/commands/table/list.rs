@@ -2,16 +2,18 @@
 
 use hearth_client::client::Client;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
-use hearth_client::tables::{RowQuery, TableSummary};
+use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
 
 use super::flat::{FlatTable, Flattener};
 use super::printer::{Printer, WIDTH_MAX, to_display};
-use super::{describe_indexes, require_table};
+use super::rows::{Cell, Column};
+use super::time::TimeStyle;
+use super::{check_key_length, describe_indexes, require_table};
 use crate::commands::kv::moment::PastArgs;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, format_count};
+use crate::support::text::escape_control_chars;
 
 /// Lists the tables, or the rows of one in the order of their keys.
 #[derive(Debug, clap::Args)]
@@ -21,7 +23,8 @@ use crate::support::text::{escape_control_chars, format_count};
         hearth table list payments --reverse --limit 10\n  \
         hearth table list film_actor 7        # the rows whose key begins with 7\n\n\
         With -o json, one line per row, or per table: \
-        {\"name\",\"prefix\",\"is_declared\",\"key\",\"has_key_names\",\"columns\",\"rows\",\"indexes\"}.",
+        {\"name\",\"prefix\",\"is_declared\",\"key\",\"has_key_names\",\"columns\",\"types\",\
+        \"has_application\",\"rows\",\"indexes\"}.",
     group = clap::ArgGroup::new("row_options").multiple(true).requires("table")
         .args(["start", "end", "limit", "reverse", "at", "revision"])
 )]
@@ -41,7 +44,10 @@ pub struct List {
 
 /// Prints the row with a primary key.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Exits with code 3 if there is no such row. With -o json: the flat row.")]
+#[command(
+    after_help = "Exits with code 3 if there is no such row. With -o json: the flat row, in which a \
+        missing column has its default, or is omitted."
+)]
 pub struct Get {
     /// Name or prefix of the table
     table: String,
@@ -107,15 +113,7 @@ impl Get {
         let consistency = self.read_args.consistency();
         let tables = client.tables(consistency).await?;
         let table = require_table(&tables, &self.table)?;
-        if self.key.len() != table.key.len() {
-            let names = Vec::from_iter(table.key.iter().map(|column| column.name.as_str()));
-            return Err(Failure::Failed(format!(
-                "the key of {} is ({}), not {}. Pass one for each part, or use `hearth table list`",
-                table.name,
-                names.join(", "),
-                format_count(self.key.len() as u64, "value")
-            )));
-        }
+        check_key_length(table, &self.key)?;
         let revision = resolve_past(&self.past, table, client, output).await?;
         let query = RowQuery { equal: self.key, revision, consistency, ..RowQuery::default() };
         let missing = format!("{} {}", table.name, query.equal.join(" "));
@@ -126,11 +124,12 @@ impl Get {
         if output.format == Format::Json {
             return print_rows(flat, output);
         }
-        flat.warnings().for_each(|warning| output.note(warning));
+        print_warnings(&flat, output);
+        let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
         let names = Vec::from_iter(flat.rows.names().iter().map(|it| escape_control_chars(it)));
         let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0).min(WIDTH_MAX);
         flat.rows.for_each(|cells| {
-            names.iter().zip(cells).try_for_each(|(name, cell)| {
+            names.iter().zip(&to_readable(&columns, cells)).try_for_each(|(name, cell)| {
                 output.line(format!("{name:width$}  {}", to_display(cell)).trim_end())
             })
         })
@@ -190,8 +189,25 @@ async fn read_rows(
 }
 
 fn print_rows(mut flat: FlatTable, output: &mut Output<'_>) -> Result<(), Failure> {
-    flat.warnings().for_each(|warning| output.note(warning));
+    print_warnings(&flat, output);
+    let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
     let mut printer = Printer::new(output.format.into(), flat.rows.names());
-    flat.rows.for_each(|cells| printer.row(cells, output))?;
+    flat.rows.for_each(|cells| match output.format {
+        Format::Json => printer.row(cells, output),
+        Format::Table => printer.row(&to_readable(&columns, cells), output),
+    })?;
     printer.flush(output)
+}
+
+fn print_warnings(flat: &FlatTable, output: &mut Output<'_>) {
+    flat.warnings().cloned().chain(flat.type_warnings()).for_each(|warning| output.note(&warning));
+}
+
+/// Decodes bytes, and the times that are arrays. The text of a time keeps its offset and its zone.
+fn to_readable<'a>(columns: &[Column], cells: &'a [Cell<'_>]) -> Vec<Cell<'a>> {
+    let readable = columns.iter().zip(cells).map(|(column, cell)| match cell {
+        Cell::Text(_) if column.info.r#type == ColumnType::Time => cell.clone(),
+        _ => column.decode(cell, TimeStyle::Rfc3339).into_owned(),
+    });
+    readable.collect()
 }

@@ -3,6 +3,7 @@
 //! These commands and `hearth sql` share three steps: a `snapshot` supplies stored keys, `flat` turns
 //! them into `rows` of cells, and a `printer` writes those.
 
+mod edit;
 mod export;
 mod find;
 pub(super) mod flat;
@@ -11,13 +12,16 @@ mod list;
 pub(super) mod printer;
 pub(super) mod rows;
 pub(super) mod snapshot;
+pub(super) mod time;
 
 use hearth_client::indexes::IndexState;
 use hearth_client::tables::{TableList, TableSummary};
+use hearthdb_store::schema::{PlainPart, decode_plain_key};
 
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::text::{format_count, shell_quote};
 
 /// Subcommands of `hearth table`.
 #[derive(Debug, clap::Subcommand)]
@@ -28,6 +32,10 @@ pub enum Table {
     Get(list::Get),
     /// Print the rows that have a value in an index
     Find(find::Find),
+    /// Change columns of one row, and show the difference
+    Set(edit::Set),
+    /// Delete one row
+    Delete(edit::Delete),
     /// Write rows from JSON lines, such as those of PostgreSQL's row_to_json
     Import(import::Import),
     /// Print all rows as CSV or JSON lines, for PostgreSQL, DuckDB or SQLite
@@ -45,6 +53,8 @@ impl Table {
             Self::List(command) => command.run(&connection.client(output)?, output).await,
             Self::Get(command) => command.run(&connection.client(output)?, output).await,
             Self::Find(command) => command.run(&connection.client(output)?, output).await,
+            Self::Set(command) => command.run(&connection.client(output)?, output).await,
+            Self::Delete(command) => command.run(&connection.client(output)?, output).await,
             Self::Import(command) => command.run(&connection.client(output)?, output).await,
             Self::Export(command) => command.run(connection, output).await,
         }
@@ -107,6 +117,30 @@ pub(super) fn table_names(tables: &TableList) -> Vec<String> {
         _ => table.prefix.clone(),
     });
     names.collect()
+}
+
+/// Returns a row as the arguments of `hearth table get`, such as `users 148`, and any other key as it is.
+pub(super) fn plain_key(tables: &[TableSummary], key: &str) -> String {
+    let Some((table, parts)) = decode_plain_key(tables, key) else { return key.to_owned() };
+    let parts = parts.iter().map(|part| match part {
+        PlainPart::Text(text) => shell_quote(text),
+        _ => part.to_json(),
+    });
+    format!("{} {}", table.name, Vec::from_iter(parts).join(" "))
+}
+
+/// Fails unless there is one value for each part of the key.
+fn check_key_length(table: &TableSummary, values: &[String]) -> Result<(), Failure> {
+    if values.len() == table.key.len() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(table.key.iter().map(|column| column.name.as_str()));
+    Err(Failure::Failed(format!(
+        "the key of {} is ({}), not {}. Pass one for each part, or use `hearth table list`",
+        table.name,
+        names.join(", "),
+        format_count(values.len() as u64, "value")
+    )))
 }
 
 /// Returns a list such as `(email), (city, age) building`.

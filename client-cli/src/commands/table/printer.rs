@@ -17,7 +17,7 @@ pub(crate) enum Layout {
     Table,
     /// RFC 4180 with a header. As PostgreSQL expects, only null is an empty field without quotes.
     Csv,
-    /// One object on each line, with every column.
+    /// One object on each line, without the absent cells.
     Json,
 }
 
@@ -78,7 +78,8 @@ impl Printer {
                 output.line(&Vec::from_iter(cells.iter().map(to_csv)).join(","))
             }
             Layout::Json => {
-                let members = self.names.iter().zip(cells);
+                let members =
+                    self.names.iter().zip(cells).filter(|(_, cell)| **cell != Cell::Absent);
                 let members = members.map(|(name, cell)| format!("{name}:{}", cell.to_json()));
                 output.line(&format!("{{{}}}", Vec::from_iter(members).join(",")))
             }
@@ -103,7 +104,8 @@ impl Printer {
             let text = to_display(cell);
             let width = text.chars().count().min(WIDTH_MAX);
             self.widths[position] = self.widths[position].max(width);
-            self.is_numeric[position] &= matches!(cell, Cell::Number(_) | Cell::Null);
+            self.is_numeric[position] &=
+                matches!(cell, Cell::Number(_) | Cell::Null | Cell::Absent);
             row.push(text);
         }
         self.pending.push(row);
@@ -121,14 +123,15 @@ impl Printer {
 
 /// Returns a cell for a person, on one line.
 pub(super) fn to_display(cell: &Cell<'_>) -> String {
-    escape_control_chars(&cell.to_text().unwrap_or("NULL".into()))
+    let placeholder = if *cell == Cell::Absent { "(none)" } else { "NULL" };
+    escape_control_chars(&cell.to_text().unwrap_or(placeholder.into()))
 }
 
 /// Quotes all text, so that no reader takes it for null, or for PostgreSQL's end marker `\.`.
 fn to_csv(cell: &Cell<'_>) -> String {
     let text = cell.to_text().unwrap_or_default();
     match cell {
-        Cell::Null | Cell::Boolean(_) | Cell::Number(_) => text.into_owned(),
+        Cell::Null | Cell::Absent | Cell::Boolean(_) | Cell::Number(_) => text.into_owned(),
         Cell::Text(_) | Cell::Nested(_) | Cell::Blob(_) => quote_csv(&text),
     }
 }

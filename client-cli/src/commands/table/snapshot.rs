@@ -7,7 +7,7 @@ use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::kv::Consistency;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page};
-use hearth_client::tables::{TableList, TableSummary};
+use hearth_client::tables::{ColumnType, TableList, TableSummary};
 use hearthdb_api::tables::CATALOG_PREFIX;
 use hearthdb_model::index::IndexDefinition;
 use tokio::task::spawn_blocking;
@@ -23,8 +23,14 @@ use crate::support::failure::Failure;
 use crate::support::import::progress_bar;
 use crate::support::output::Output;
 
-const KEY_COLUMNS: [&str; 4] = ["key", "value", "content_type", "revision"];
-const AGE_COLUMNS: [&str; 3] = ["name", "age", "position"];
+const KEY_COLUMNS: [(&str, ColumnType); 4] = [
+    ("key", ColumnType::Text),
+    ("value", ColumnType::Unknown),
+    ("content_type", ColumnType::Text),
+    ("revision", ColumnType::Unsigned),
+];
+const AGE_COLUMNS: [(&str, ColumnType); 3] =
+    [("name", ColumnType::Text), ("age", ColumnType::Unsigned), ("position", ColumnType::Unsigned)];
 
 /// Selects the data to read.
 #[derive(Debug, clap::Args)]
@@ -264,7 +270,7 @@ fn push_key(rows: &mut Rows, key: StoredKey<'_>) -> Result<(), Failure> {
 fn to_stored_key<'a>(cells: &'a [Cell<'_>]) -> Option<StoredKey<'a>> {
     let bytes = |cell: &'a Cell<'_>| match cell {
         Cell::Text(text) => Some(text.as_bytes()),
-        Cell::Blob(bytes) => Some(*bytes),
+        Cell::Blob(bytes) => Some(&**bytes),
         _ => None,
     };
     let [key, value, content_type, Cell::Number(revision)] = cells else { return None };

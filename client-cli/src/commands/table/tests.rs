@@ -71,6 +71,29 @@ fn columns_come_from_the_key_the_catalog_and_every_row() {
 }
 
 #[test]
+fn a_row_gets_the_defaults_of_the_columns_that_it_lacks_under_every_name() {
+    let entry = br#"{"key":["string"],"columns":["email","seats"],"types":{
+        "email":{"type":"text","default":"\"\"","aliases":["mail"]},"seats":{"type":"unsigned"}}}"#;
+    let mut flattener = Flattener::new(&TableSummary::new("t/", Some(entry))).unwrap();
+    for (key, row) in [("t/a", r#"{"mail":"x","seats":-1}"#), ("t/b c", r#"{"late":1}"#)] {
+        flattener.push(key.as_bytes(), row.as_bytes()).unwrap();
+    }
+    let mut flat = flattener.finish();
+    let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
+    assert!(columns[1].absence_warning().is_none());
+    assert!(columns[2].type_warning().unwrap().contains("unsigned in 1 row, such as t a."));
+    assert!(columns[2].absence_warning().unwrap().contains("1 row, such as t 'b c',"));
+    assert!(columns[3].absence_warning().unwrap().contains("1 row, such as t a,"));
+    let mut emails = Vec::new();
+    let visited = flat.rows.for_each(|cells| {
+        emails.push(cells[1].to_json());
+        Ok(())
+    });
+    visited.unwrap();
+    assert_eq!(emails, [r#""x""#, r#""""#]);
+}
+
+#[test]
 fn an_exact_name_wins_over_a_similar_one() {
     let prefixes = ["Foo/", "foo/", "a-b/", "a.b/", "orders", "orders/", "post-tags/"];
     let items = prefixes.map(|prefix| TableSummary::new(prefix, None)).into();

@@ -55,6 +55,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("DELETE /v1/compact/hold", "", ADMIN, 200),
     ("GET /v1/tables", "", READ, 200),
     ("GET /v1/tables/{app/}", "", READ, 404),
+    ("POST /v1/tables/{app/}", r#"{"rows":[]}"#, READ, 404),
     ("GET /v1/indexes", "", READ, 200),
     ("POST /v1/indexes/{app/:by:a}", "{}", READ, 503),
     ("PUT /v1/indexes/{invalid}", "", ADMIN, 400),

@@ -3,13 +3,14 @@
 use std::any::TypeId;
 
 use hearthdb_store::schema::{BackfillFn, TableDeclaration, new_backfill};
-use hearthdb_store::{Error, Index, Name, Table, Transaction};
+use hearthdb_store::{Column, Error, Index, Name, Table, Transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::app::App;
 use crate::schema::Step;
 use crate::schema::backfill::BackfillDeclaration;
+use crate::schema::catalog::Statement;
 
 impl App {
     /// Declares a table. [`App::index`] and [`App::backfill`] do that too.
@@ -17,7 +18,7 @@ impl App {
     /// **A new release is not ready until it can decode every key and row of its tables.** Otherwise, its
     /// first node logs the rows and waits for their correction, while the previous release keeps serving.
     /// A release that has passed this check skips it at a restart or a rollback. The cluster also
-    /// records the table's key types and columns, for tools. See `docs/how-to/change-a-table.md`.
+    /// records the types and defaults of its [columns](App::columns), for tools. See `docs/how-to/change-a-table.md`.
     ///
     /// ```
     /// use hearth::{App, Table};
@@ -29,7 +30,10 @@ impl App {
     ///
     /// The node does not start if one prefix begins with another, as `users/admins/` does with `users/`.
     /// Equal prefixes are allowed, and each row must then match all of their types.
-    pub fn table<T: DeserializeOwned, K: Name>(mut self, table: impl Into<Table<T, K>>) -> Self {
+    pub fn table<T: Serialize + DeserializeOwned, K: Name>(
+        mut self,
+        table: impl Into<Table<T, K>>,
+    ) -> Self {
         let new = TableDeclaration::new(&table.into());
         let is_same = |old: &TableDeclaration| {
             old.prefix == new.prefix && old.type_name == new.type_name && old.info == new.info
@@ -38,6 +42,54 @@ impl App {
             self.schema.tables.push(new);
         }
         self
+    }
+
+    /// Declares a [table](App::table), and states the types of columns that Hearth cannot derive from
+    /// their Rust types: flattened fields, and those with their own `Deserialize` or a `with` attribute.
+    /// `hearth sql`, `hearth table` and the console use the types. `.schema` in `hearth sql` shows them.
+    ///
+    /// ```
+    /// use hearth::{App, Column, ColumnType, Table};
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Line { #[serde(flatten)] offer: Offer }
+    ///
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Offer { price: String, #[serde(default)] is_gift: bool }
+    ///
+    /// const LINES: Table<Line, (u64, u32)> = Table::new("lines/");
+    ///
+    /// let app = App::new("shop", "1.0.0").key_columns(LINES, ["order_id", "position"]).columns(LINES, [
+    ///     Column::new("price", ColumnType::Decimal),
+    ///     Column::new("is_gift", ColumnType::Boolean).default_value(false),
+    /// ]);
+    /// ```
+    ///
+    /// The node does not start if `T` is known to lack one of the columns, or a default has another type.
+    pub fn columns<T: Serialize + DeserializeOwned, K: Name>(
+        mut self,
+        table: impl Into<Table<T, K>>,
+        columns: impl IntoIterator<Item = Column>,
+    ) -> Self {
+        let table = table.into();
+        let statements = columns.into_iter().map(|it| (table.to_string(), Statement::Column(it)));
+        self.schema.statements.extend(statements);
+        self.table(table)
+    }
+
+    /// Declares a [table](App::table), and names the parts of its key for tools, instead of `id`, or `id1`
+    /// to `id4`. [`App::columns`] has an example.
+    ///
+    /// The node does not start unless each part has a different name.
+    pub fn key_columns<T: Serialize + DeserializeOwned, K: Name>(
+        mut self,
+        table: impl Into<Table<T, K>>,
+        names: impl IntoIterator<Item = &'static str>,
+    ) -> Self {
+        let table = table.into();
+        let names = names.into_iter().map(str::to_owned).collect();
+        self.schema.statements.push((table.to_string(), Statement::KeyNames(names)));
+        self.table(table)
     }
 
     /// Declares an [`Index`], which has an example, and its [table](App::table). The cluster builds it if

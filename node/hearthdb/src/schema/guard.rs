@@ -48,11 +48,20 @@ impl ReleaseGuard {
 
     /// Returns whether the release is stale. If not, `tx` commits only while that holds.
     pub(super) async fn is_stale_in(&self, tx: &Transaction) -> Result<bool> {
+        Ok(self.count_newer_in(tx).await? >= STALE_AFTER_VERSIONS)
+    }
+
+    /// Returns whether no version has followed this one. If so, `tx` commits only while that holds.
+    pub(super) async fn is_newest_in(&self, tx: &Transaction) -> Result<bool> {
+        Ok(self.count_newer_in(tx).await? == 0)
+    }
+
+    async fn count_newer_in(&self, tx: &Transaction) -> Result<usize> {
         if self.is_forced {
-            return Ok(false);
+            return Ok(0);
         }
         let releases = tx.get(RELEASES).await.map_err(with_remedy)?.unwrap_or_default();
-        Ok(newer_versions(&releases, self.version).len() >= STALE_AFTER_VERSIONS)
+        Ok(newer_versions(&releases, self.version).len())
     }
 
     /// Returns whether this node knows that its release is stale, and reports that once. It then stays

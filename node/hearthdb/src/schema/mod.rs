@@ -3,7 +3,7 @@
 //! 1. The [`indexes`] are built and each [`backfill`] makes its first pass, in the order of their
 //!    declaration. The setup then runs, and may declare more.
 //! 2. A [`release`] that the cluster has not seen must pass the [`row_check`].
-//! 3. The node records the release and its tables, and serves the application.
+//! 3. The node records the release and the [`catalog`] of its tables, and serves the application.
 //!
 //! A release that two newer versions have followed changes no row: see [`guard`].
 //!
@@ -11,6 +11,7 @@
 
 pub(crate) mod backfill;
 mod batch;
+pub(crate) mod catalog;
 pub(crate) mod guard;
 mod indexes;
 mod release;
@@ -30,6 +31,7 @@ use hearthdb_store::schema::{Backfill, TableDeclaration};
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::schema::backfill::{BackfillDeclaration, BackfillTask};
+use crate::schema::catalog::Statement;
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::indexes::Builds;
 use crate::schema::release::Release;
@@ -41,6 +43,8 @@ const TABLES_MAX: usize = 400;
 #[derive(Default)]
 pub(crate) struct Schema {
     pub(crate) tables: Vec<TableDeclaration>,
+    /// Each has the prefix of its table.
+    pub(crate) statements: Vec<(String, Statement)>,
     pub(crate) steps: Vec<Step>,
     /// The number of steps that have been started.
     started_steps: usize,
@@ -84,7 +88,8 @@ impl Schema {
                 }
             }
         }
-        check_prefixes(&self.tables).map_err(refusal)
+        check_prefixes(&self.tables).map_err(refusal)?;
+        catalog::entries(&self.tables, &self.statements).map(drop).map_err(refusal)
     }
 
     /// Registers the new indexes with `node` at once. The result waits until they are ready and the new
@@ -96,6 +101,7 @@ impl Schema {
         context: &Context,
         guard: &ReleaseGuard,
     ) -> impl Future<Output = Result<(), NodeError>> + use<> {
+        node.hosted.tables.write().clone_from(&self.tables);
         // Each backfill follows a group of indexes, and so does the end.
         let mut groups = Vec::new();
         let mut backfills = Vec::new();

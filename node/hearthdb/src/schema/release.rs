@@ -9,16 +9,15 @@ use std::io::{self, Read};
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
+use hearthdb_api::tables::TableInfo;
 use hearthdb_server::request::health::wait_until_ready;
-use hearthdb_store::{Code, Error, Key, Result, Table, Transaction};
+use hearthdb_store::{Code, Error, Key, Result, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use crate::schema::guard::ReleaseGuard;
-use crate::schema::{Schema, Step};
+use crate::schema::{Schema, Step, catalog};
 
-const CATALOG: Table<TableInfo> = Table::new(CATALOG_PREFIX);
 /// The latest releases, in the order of their first start.
 pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
 /// A version that has been dropped counts as new. Each transaction of a backfill decodes the list.
@@ -81,14 +80,8 @@ impl Release {
         // Only the same executable must get the same result, so the algorithm may change.
         let mut hasher = DefaultHasher::new();
         EXECUTABLE_HASH.hash(&mut hasher);
-        let mut tables = BTreeMap::<String, TableInfo>::new();
         for table in &schema.tables {
             (&table.prefix, &table.type_name, &table.info.columns).hash(&mut hasher);
-            // A `Table<Value>` says less than a struct.
-            let info = tables.entry(table.prefix.clone()).or_insert_with(|| table.info.clone());
-            if info.columns.len() < table.info.columns.len() {
-                *info = table.info.clone();
-            }
         }
         for step in &schema.steps {
             match step {
@@ -98,6 +91,8 @@ impl Release {
             }
         }
         let hash = format!("{:016x}", hasher.finish());
+        // The schema has been validated.
+        let tables = catalog::entries(&schema.tables, &schema.statements).unwrap_or_default();
         Self { record: ReleaseRecord { version: guard.version.to_owned(), hash }, tables, guard }
     }
 
@@ -159,37 +154,14 @@ impl Release {
         let tables = self.tables.clone();
         let guard = self.guard.clone();
         let transaction = self.guard.store.transact(async move |tx| {
-            if !guard.is_stale_in(tx).await? {
-                update_catalog(tx, &tables).await?;
+            if guard.is_newest_in(tx).await? {
+                catalog::update(tx, &tables).await?;
             }
             let Some(record) = record else { return Ok(()) };
             add_release(tx, record).await
         });
         transaction.await
     }
-}
-
-/// Keeps the tables that are no longer declared, unless their keys now belong to another.
-async fn update_catalog(tx: &Transaction, tables: &BTreeMap<String, TableInfo>) -> Result<()> {
-    for old in tx.list(CATALOG).names().await? {
-        let overlaps = |new: &String| new.starts_with(&old) || old.starts_with(new);
-        if !tables.contains_key(&old) && tables.keys().any(overlaps) {
-            tx.delete(CATALOG.key(old));
-        }
-    }
-    for (prefix, info) in tables {
-        let key = CATALOG.key(prefix);
-        let old = none_if_undecodable(tx.get(&key).await)?;
-        let mut new = info.clone();
-        // An import has named the parts of the key, which a declaration cannot do.
-        if let Some(old) = old.as_ref().filter(|old| old.key.len() == new.key.len()) {
-            new.key_columns.clone_from(&old.key_columns);
-        }
-        if old.as_ref() != Some(&new) {
-            tx.replace(&key, &new);
-        }
-    }
-    Ok(())
 }
 
 pub(super) async fn add_release(tx: &Transaction, record: ReleaseRecord) -> Result<()> {
@@ -220,12 +192,4 @@ pub(super) fn with_remedy(error: Error) -> Error {
     let detail = "the key hearth/releases is not a list of releases, so no backfill runs. Put back a \
         value from `hearth kv history hearth/releases`, or delete the key to forget them";
     Error::new(Code::UnexpectedValue, detail).with_cause(error)
-}
-
-/// Any client may have overwritten a row of the catalog.
-fn none_if_undecodable<T>(result: Result<Option<T>>) -> Result<Option<T>> {
-    result.or_else(|error: Error| match error.code() {
-        Code::UnexpectedValue => Ok(None),
-        _ => Err(error),
-    })
 }

@@ -3,6 +3,8 @@
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 
+use hearthdb_store::schema::TableDeclaration;
+use parking_lot::RwLock;
 use prometheus::Registry;
 use tokio::runtime::Handle;
 
@@ -18,6 +20,8 @@ pub struct HostedApplication {
     /// Whether its setup, or the preparation of its tables, has yet to finish.
     pub is_setting_up: AtomicBool,
     pub health: ApplicationHealth,
+    /// Its tables, whose Rust types check the rows that an operator writes.
+    pub tables: RwLock<Vec<TableDeclaration>>,
     pub indexes: DeclaredIndexes,
     pub table_scans: TableScans,
     pub jobs: Jobs,
@@ -29,6 +33,7 @@ impl HostedApplication {
     pub(super) fn register(runtime: Handle, registry: &Registry) -> prometheus::Result<Self> {
         Ok(Self {
             runtime,
+            tables: RwLock::default(),
             is_setting_up: AtomicBool::new(false),
             health: ApplicationHealth::register(registry)?,
             indexes: DeclaredIndexes::default(),

@@ -12,26 +12,30 @@ use serde::de::{
     self, DeserializeOwned, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor,
 };
 
-pub(super) const STRING: &str = "a string";
-pub(super) const INTEGER: &str = "an integer";
+pub(crate) const STRING: &str = "a string";
+pub(crate) const BOOLEAN: &str = "a boolean";
+pub(crate) const INTEGER: &str = "an integer";
 const ARRAY: Kind = Kind::Other("an array");
 const OBJECT: Kind = Kind::Other("an object");
 
 /// The result of probing a type for a field path.
 #[derive(Clone, Default)]
-pub(super) struct Shape {
+pub(crate) struct Shape {
     /// The value at the end of the path if `is_found`, or else the one at which the probe stopped.
-    pub(super) kind: Kind,
-    pub(super) is_found: bool,
+    pub(crate) kind: Kind,
+    pub(crate) is_found: bool,
     /// For each `Option` on the path, the number of names that follow it.
-    pub(super) options: Vec<usize>,
+    pub(crate) options: Vec<usize>,
     /// The real name of a field that the path names by an alias.
-    pub(super) alias_of: Option<&'static str>,
-    pub(super) enum_name: Option<&'static str>,
+    pub(crate) alias_of: Option<&'static str>,
+    pub(crate) enum_name: Option<&'static str>,
+    /// The Rust type that has asked for the value, within any newtypes. Empty for a struct, a map and an
+    /// enum.
+    pub(crate) type_name: &'static str,
 }
 
 impl Shape {
-    pub(super) fn is_optional(&self) -> bool {
+    pub(crate) fn is_optional(&self) -> bool {
         !self.options.is_empty()
     }
 
@@ -44,7 +48,7 @@ impl Shape {
 }
 
 #[derive(Clone, Default)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     #[default]
     Unknown,
     /// A type that can be indexed, and its description.
@@ -111,7 +115,7 @@ impl fmt::Display for Kind {
     }
 }
 
-pub(super) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
+pub(crate) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
     let mut shape = Shape::default();
     // The input is incomplete, so an error is expected.
     drop(T::deserialize(Probe::new(path, &mut shape)));
@@ -122,19 +126,6 @@ pub(super) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
         }
     }
     shape
-}
-
-/// Returns the top-level fields that `T` reads, if it is a struct. An alias is among them if the type of
-/// its field accepts no sample.
-pub(crate) fn columns<T: DeserializeOwned>() -> Vec<String> {
-    // An enum would list its variants.
-    let is_object = matches!(probe::<T>(&[]).kind, Kind::Other(_));
-    let names = match probe::<T>(&["\0"]).kind {
-        Kind::Missing(names) if is_object => names,
-        _ => &[],
-    };
-    let own_names = names.iter().filter(|name| probe::<T>(&[name]).alias_of.is_none());
-    own_names.map(|name| (*name).to_owned()).collect()
 }
 
 /// Splits the name of a tuple type into those of its parts. Any other type has none.
@@ -195,7 +186,8 @@ impl<'a> Probe<'a> {
 macro_rules! record {
     ($kind:expr, $visit:ident $sample:tt: $($method:ident)*) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
-            self.shape.kind = $kind.refine(type_name::<V::Value>());
+            self.shape.type_name = type_name::<V::Value>();
+            self.shape.kind = $kind.refine(self.shape.type_name);
             visitor.$visit $sample
         }
     )*};
@@ -204,7 +196,7 @@ macro_rules! record {
 impl<'de> Deserializer<'de> for Probe<'_> {
     type Error = Stop;
 
-    record!(Kind::Scalar("a boolean"), visit_bool(true): deserialize_bool);
+    record!(Kind::Scalar(BOOLEAN), visit_bool(true): deserialize_bool);
     record!(Kind::Scalar(INTEGER), visit_u64(1):
         deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128
         deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128);
@@ -229,7 +221,8 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     fn deserialize_tuple<V: Visitor<'de>>(self, length: usize, visitor: V) -> Visited<'de, V> {
         let mut parts = vec![Shape::default(); length];
         let result = visitor.visit_seq(Parts(parts.iter_mut()));
-        self.shape.kind = Kind::Tuple(parts).refine(type_name::<V::Value>());
+        self.shape.type_name = type_name::<V::Value>();
+        self.shape.kind = Kind::Tuple(parts).refine(self.shape.type_name);
         result
     }
 

@@ -15,6 +15,7 @@ use std::cell::Cell;
 use std::fmt::{Display, Write};
 use std::ops::{Bound, RangeBounds};
 
+use hearthdb_api::columns::ColumnType;
 use hearthdb_api::tables::KeyType;
 use hearthdb_model::limits::KEY_BYTES_MAX;
 pub use part::NamePart;
@@ -56,13 +57,13 @@ pub trait Name: Sized + Send + Sync + 'static + ToName<Self> {
     fn parse_name(text: &str) -> Option<Self>;
 
     #[doc(hidden)]
-    fn key_types() -> Vec<KeyType> {
+    fn key_types() -> Vec<(KeyType, ColumnType)> {
         vec![key_type::<Self>()]
     }
 }
 
-/// Recognizes the encoding of a part by the texts that it accepts, which also works for a newtype.
-fn key_type<P: Name>() -> KeyType {
+/// Recognizes the encoding and the type of a part by the texts that it accepts, which also works for a newtype.
+fn key_type<P: Name>() -> (KeyType, ColumnType) {
     let accepts = |text: &str| decode_name::<P>(text, 0).is_ok();
     let samples = [
         (KeyType::String, "1".to_owned()),
@@ -72,7 +73,15 @@ fn key_type<P: Name>() -> KeyType {
         (KeyType::Boolean, "true".to_owned()),
         (KeyType::Uuid, uuid::Uuid::max().to_string()),
     ];
-    samples.into_iter().find(|(_, text)| accepts(text)).map_or(KeyType::String, |(kind, _)| kind)
+    let found = samples.into_iter().find(|(_, text)| accepts(text));
+    let encoding = found.map_or(KeyType::String, |(encoding, _)| encoding);
+    let column_type = match encoding {
+        KeyType::Integer if !accepts(&key_text::<i64>("", &-1)) => ColumnType::Unsigned,
+        KeyType::Integer128 if !accepts(&key_text::<i128>("", &-1)) => ColumnType::Unsigned,
+        KeyType::String if accepts("a") => ColumnType::Text,
+        _ => encoding.column_type(),
+    };
+    (encoding, column_type)
 }
 
 /// An argument for a [`Name`] of the type `K`. The name and each of its parts may be borrowed, and
@@ -211,7 +220,7 @@ macro_rules! impl_tuple {
                 Some(($(take_leading_part::<$part>(&mut text)?,)+ L::parse_name(text)?))
             }
 
-            fn key_types() -> Vec<KeyType> {
+            fn key_types() -> Vec<(KeyType, ColumnType)> {
                 vec![$(key_type::<$part>(),)+ key_type::<L>()]
             }
         }

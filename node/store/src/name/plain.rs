@@ -3,7 +3,7 @@
 
 use std::str::FromStr;
 
-use hearthdb_api::tables::{KeyColumn, KeyType};
+use hearthdb_api::tables::{KeyColumn, KeyType, TableSummary};
 use uuid::Uuid;
 
 use super::{NamePart, append_leading_part, decode_name, take_leading_part};
@@ -47,6 +47,18 @@ pub fn decode_plain_name(columns: &[KeyColumn], mut name: &str) -> Option<Vec<Pl
     }
     parts.push(decode_part(last.r#type, name)?);
     Some(parts)
+}
+
+/// Returns the table that has `key`, and the parts of its name.
+pub fn decode_plain_key<'t>(
+    tables: &'t [TableSummary],
+    key: &str,
+) -> Option<(&'t TableSummary, Vec<PlainPart>)> {
+    let mut declared = tables.iter().filter(|table| table.is_declared);
+    declared.find_map(|table| {
+        let name = key.strip_prefix(&table.prefix)?;
+        Some((table, decode_plain_name(&table.key, name)?))
+    })
 }
 
 /// Returns the name that has these `values`. With fewer values than `columns`, returns the prefix of
@@ -120,7 +132,8 @@ mod tests {
     use crate::{Name, Table};
 
     fn columns<K: Name>() -> Vec<KeyColumn> {
-        let column = |r#type| KeyColumn { name: "id".to_owned(), r#type };
+        let column =
+            |(r#type, column_type)| KeyColumn { name: "id".to_owned(), r#type, column_type };
         K::key_types().into_iter().map(column).collect()
     }
 

@@ -1,9 +1,17 @@
-//! The declarations of tables and backfills, without their types. A node's `schema` module uses them.
+//! The declarations of tables and backfills without their Rust types, and the rows of such tables. A
+//! node's `schema` module and the tools use them.
 
 mod backfill;
-mod table;
+mod cell;
+mod inference;
+mod row;
+pub(crate) mod table;
+#[cfg(test)]
+mod tests;
 
 pub use backfill::{Backfill, BackfillFn, FillOutcome, new_backfill};
+pub use cell::{compare_to_text, has_type, to_notation};
+pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 
-pub use crate::name::plain::{PlainPart, decode_plain_name, encode_plain_name};
+pub use crate::name::plain::{PlainPart, decode_plain_key, decode_plain_name, encode_plain_name};

@@ -1,14 +1,90 @@
 //! The declaration of a table.
 
 use std::any::type_name;
+use std::panic::catch_unwind;
 
+use hearthdb_api::columns::ColumnType;
 use hearthdb_api::tables::TableInfo;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::index::probe::columns;
+use super::cell::{abbreviate, has_type};
+use super::inference::{DEFAULT_BYTES_MAX, describe};
+use super::row::{Fields, column_error};
 use crate::name::decode_name;
-use crate::value::decode;
+use crate::value::{canonical, decode};
 use crate::{Name, Result, Table};
+
+/// The type of a column that Hearth cannot derive from its Rust type. `App::columns` has an example.
+#[derive(Debug, Clone)]
+pub struct Column {
+    name: &'static str,
+    r#type: ColumnType,
+    /// The JSON, or the reason why there is none.
+    default: Option<Result<String, String>>,
+}
+
+impl Column {
+    /// Describes the field that is stored as `name`, or the part of the key that has this name.
+    pub fn new(name: &'static str, r#type: ColumnType) -> Self {
+        Self { name, r#type, default: None }
+    }
+
+    /// States the value that a row without this field has, in up to 1 KiB of JSON. For an `Option`, that
+    /// is `()`, whose JSON is null. It must be what the row's type decodes.
+    #[must_use]
+    pub fn default_value(self, value: impl Serialize) -> Self {
+        let encoded = canonical::encode(&value).map_err(|error| error.to_string());
+        Self { default: Some(encoded.map(|encoded| encoded.json)), ..self }
+    }
+
+    /// Adds this statement to the catalog entry of its table.
+    ///
+    /// # Errors
+    /// Fails if the table is known to lack the column, or the default is invalid.
+    #[doc(hidden)]
+    pub fn apply(&self, info: &mut TableInfo, has_all_columns: bool) -> Result<(), String> {
+        let name = self.name;
+        let part = info.key_names().iter().position(|part| part == name);
+        if let Some(r#type) = part.and_then(|part| info.key_column_types.get_mut(part)) {
+            *r#type = self.r#type;
+        }
+        if !info.types.contains_key(name) {
+            if part.is_some() {
+                return Ok(());
+            }
+            if has_all_columns {
+                let names = Vec::from_iter(info.types.keys());
+                return Err(column_error(name, &format!("does not exist. Use one of {names:?}")));
+            }
+            info.columns.push(name.to_owned());
+        }
+        let column = info.types.entry(name.to_owned()).or_default();
+        if column.r#type != self.r#type {
+            column.r#type = self.r#type;
+            column.notation = None;
+        }
+        let reason = match &self.default {
+            None => return Ok(()),
+            Some(_) if column.is_required => {
+                "is required, so it has no default. Add #[serde(default)] to its field".to_owned()
+            }
+            Some(Err(error)) => format!("has a default without JSON: {error}. Change it"),
+            Some(Ok(json)) if json.len() > DEFAULT_BYTES_MAX => format!(
+                "has a default of {} bytes; the limit is {DEFAULT_BYTES_MAX}. Remove it",
+                json.len()
+            ),
+            Some(Ok(json)) if !has_type(self.r#type, json) => {
+                format!("has the type {}, but the default {json}. Change one", self.r#type)
+            }
+            Some(Ok(json)) => {
+                column.default = Some(json.clone());
+                return Ok(());
+            }
+        };
+        Err(column_error(name, &reason))
+    }
+}
 
 /// A table with one pair of types. Several declarations may have the same prefix.
 #[derive(Debug, Clone)]
@@ -20,23 +96,31 @@ pub struct TableDeclaration {
     /// Its entry in the catalog.
     pub info: TableInfo,
     decode: fn(&str, usize, &[u8]) -> Result<()>,
+    decode_value: fn(&str) -> serde_json::Result<()>,
 }
 
 impl TableDeclaration {
     /// Describes `table`.
-    pub fn new<T: DeserializeOwned, K: Name>(table: &Table<T, K>) -> Self {
+    pub fn new<T: Serialize + DeserializeOwned, K: Name>(table: &Table<T, K>) -> Self {
+        // Code that trusts its input may panic on a sample.
+        let columns = catch_unwind(describe::<T>).unwrap_or_else(|_| {
+            tracing::warn!(
+                table = table.prefix(),
+                "the type of the rows has panicked on a sample value, so the columns are unknown. \
+                 Return an error from its Deserialize instead"
+            );
+            TableInfo::default()
+        });
+        let (key, key_column_types) = K::key_types().into_iter().unzip();
         Self {
             prefix: table.prefix().to_owned(),
             type_name: format!("Table<{}, {}>", type_name::<T>(), type_name::<K>()),
-            info: TableInfo {
-                key: K::key_types(),
-                key_columns: Vec::new(),
-                columns: columns::<T>(),
-            },
+            info: TableInfo { key, key_column_types, has_application: true, ..columns },
             decode: |key, prefix_bytes, json| {
                 decode_name::<K>(key, prefix_bytes)?;
                 decode::<T>(key, json).map(drop)
             },
+            decode_value: |json| serde_json::from_str::<T>(json).map(drop),
         }
     }
 
@@ -44,60 +128,24 @@ impl TableDeclaration {
     pub fn check_row(&self, key: &str, json: &[u8]) -> Result<()> {
         (self.decode)(key, self.prefix.len(), json)
     }
-}
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeMap;
-
-    use serde::Deserialize;
-    use serde_json::{Value, json};
-
-    use super::*;
-    use crate::{Id, NamePart};
-
-    struct UserId(u32);
-
-    impl NamePart for UserId {
-        fn to_text(&self) -> String {
-            self.0.to_text()
-        }
-
-        fn from_text(text: &str) -> Option<Self> {
-            u32::from_text(text).map(Self)
-        }
-    }
-
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    #[allow(dead_code, reason = "only its shape matters")]
-    struct User {
-        #[serde(alias = "mail")]
-        email: String,
-        last_login: Option<u64>,
-        tags: Vec<String>,
-    }
-
-    #[derive(Deserialize)]
-    enum Plan {
-        Free,
-    }
-
-    fn info<T: DeserializeOwned, K: Name>() -> Value {
-        json!(TableDeclaration::new(&Table::<T, K>::new("t/")).info)
-    }
-
-    #[test]
-    fn the_catalog_has_the_encodings_of_the_key_and_the_stored_names_of_the_columns() {
-        let user = ["email", "lastLogin", "tags"];
-        for (info, key, columns) in [
-            (info::<User, Id>(), &["uuid"][..], &user[..]),
-            (info::<Option<User>, (UserId, String)>(), &["integer", "string"], &user),
-            (info::<Plan, (bool, i8, i128)>(), &["boolean", "integer", "integer128"], &[]),
-            (info::<BTreeMap<String, u8>, String>(), &["string"], &[]),
-            (info::<Value, uuid::Uuid>(), &["uuid"], &[]),
-        ] {
-            assert_eq!(info, json!({"key": key, "columns": columns}));
-        }
+    /// Fails with a message for an operator, unless the Rust type reads `row`.
+    pub fn check_value(&self, row: &str) -> Result<(), String> {
+        let Err(error) = (self.decode_value)(row) else { return Ok(()) };
+        let message = error.to_string();
+        let reason = abbreviate(message.rsplit_once(" at line ").map_or(&message, |(it, _)| it));
+        let earlier_lines = row.split_inclusive('\n').take(error.line().saturating_sub(1));
+        let offset = earlier_lines.map(str::len).sum::<usize>() + error.column();
+        // The error is in the last value that begins before it, unless it is at the end of an object.
+        let fields = Fields::parse(row).map(|fields| fields.0).unwrap_or_default();
+        let start = |json: &str| json.as_ptr().addr() - row.as_ptr().addr();
+        let field = fields.iter().rfind(|(_, json)| start(json.get()) <= offset);
+        Err(match field {
+            Some((name, _)) if offset < row.trim_end().len() => column_error(
+                name,
+                &format!("has a value that the application cannot read: {reason}"),
+            ),
+            _ => format!("the application cannot read the row: {reason}"),
+        })
     }
 }

@@ -16,6 +16,7 @@ mod term;
 mod tests;
 
 pub use cast::Cast;
+pub use cast::time::Timestamp;
 pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX};
 pub use field::Field;
 pub use term::{PartType, TERM_BYTES_MAX, TermError, append_text_prefix, has_null};

@@ -114,7 +114,7 @@ impl Import {
 /// Writes the keys in batches. Lists those that an index refuses, and continues.
 pub(crate) async fn write_keys(
     client: &Client,
-    staged: Staged,
+    mut staged: Staged,
     skip_existing: bool,
     counts: &mut ImportOutput,
     output: &mut Output<'_>,
@@ -122,7 +122,7 @@ pub(crate) async fn write_keys(
     let bar = progress_bar(staged.keys, "keys");
     let mut report = |text: &str| bar.suspend(|| output.note(text));
     let mut batch = PendingBatch::default();
-    for entry in bar.wrap_iter(staged.into_entries()) {
+    for entry in bar.wrap_iter(staged.entries().map_err(Failure::Failed)?) {
         let (line, entry) = entry.map_err(Failure::Failed)?;
         let bytes = operation_bytes_max(entry.key.len(), entry.value.len());
         if batch.rows.len() == OPERATIONS_MAX || batch.bytes + bytes > BODY_BYTES_MAX {

@@ -57,7 +57,7 @@ impl Staging {
     }
 
     pub(crate) fn finish(mut self) -> Result<Staged, String> {
-        self.file.flush().and_then(|()| self.file.rewind()).map_err(staging_error)?;
+        self.file.flush().map_err(staging_error)?;
         Ok(Staged { keys: self.keys.len() as u64, session_keys: 0, file: self.file.into_parts().0 })
     }
 }
@@ -83,12 +83,16 @@ impl Staged {
     }
 
     /// Returns the keys in input order, with their line numbers.
-    pub(super) fn into_entries(self) -> impl Iterator<Item = Result<(u64, Entry), String>> {
-        let lines = Deserializer::from_reader(BufReader::new(self.file)).into_iter::<(u64, Line)>();
-        lines.map(|line| {
+    pub(crate) fn entries(
+        &mut self,
+    ) -> Result<impl Iterator<Item = Result<(u64, Entry), String>>, String> {
+        self.file.rewind().map_err(staging_error)?;
+        let lines =
+            Deserializer::from_reader(BufReader::new(&self.file)).into_iter::<(u64, Line)>();
+        Ok(lines.map(|line| {
             let (number, line) = line.map_err(|error| staging_error(error.into()))?;
             Ok((number, line.into_entry()?))
-        })
+        }))
     }
 }
 

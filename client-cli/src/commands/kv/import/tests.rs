@@ -20,7 +20,7 @@ const EXPORT: &str = r#"{"begin_export":{"revision":7}}
 
 fn read_from(source: impl Read + 'static) -> Result<Vec<Entry>, String> {
     let input = Input::new(source).map_err(|error| error.to_string())?;
-    Staged::read(input, false)?.into_entries().map(|entry| Ok(entry?.1)).collect()
+    Staged::read(input, false)?.entries()?.map(|entry| Ok(entry?.1)).collect()
 }
 
 fn read(text: &str) -> Result<Vec<Entry>, String> {

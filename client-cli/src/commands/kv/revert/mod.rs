@@ -122,12 +122,13 @@ impl Revert {
             None => self.new_plan(request, client, output).await?,
         };
         write::exclude_later_writes(&mut plan, client, output).await?;
+        let tables = &super::changes::read_tables(client, output).await;
         if self.dry_run {
-            return report::dry_run(&plan, output);
+            return report::dry_run(&plan, tables, output);
         }
         let transactions = plan.open_steps().count() as u64;
         if transactions > 0 {
-            report::preview(&plan, output)?;
+            report::preview(&plan, tables, output)?;
             if !self.yes {
                 let verb = if plan.header.is_redo { "Redo" } else { "Undo" };
                 confirm(&format!("{verb} {}?", format_count(transactions, "transaction")))?;
@@ -149,7 +150,7 @@ impl Revert {
             })?;
         }
         plan.end(Record::Finished)?;
-        report::outcome(&plan, output)
+        report::outcome(&plan, tables, output)
     }
 
     fn scope(&self) -> Result<Scope, Failure> {

@@ -2,10 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_client::tables::TableSummary;
 use serde_json::{Value, json};
 
 use super::plan::{Direction, Edit, Exclusion, Plan, Step, now_ms};
 use crate::commands::kv::format::format_key_count;
+use crate::commands::table::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{escape_control_chars, format_count, quote_path, shell_quote};
@@ -44,6 +46,7 @@ impl Effect {
 /// The summary of a revert: planned changes before it runs, and applied changes afterwards.
 struct Report<'a> {
     plan: &'a Plan,
+    tables: &'a [TableSummary],
     /// The keys by their effect, and by whether they have been written.
     keys: BTreeMap<(Effect, bool), Vec<&'a str>>,
     /// The number of transactions that are undone whole.
@@ -73,9 +76,9 @@ impl Exclusion {
 }
 
 impl<'a> Report<'a> {
-    fn new(plan: &'a Plan) -> Self {
+    fn new(plan: &'a Plan, tables: &'a [TableSummary]) -> Self {
         let (keys, kept, split) = Default::default();
-        let mut report = Self { plan, keys, undone: 0, kept, split };
+        let mut report = Self { plan, tables, keys, undone: 0, kept, split };
         let mut session_keys = BTreeSet::new();
         // The first and the last edit of each key.
         let mut edited = BTreeMap::<&str, (&Edit, &Edit)>::new();
@@ -172,7 +175,9 @@ impl<'a> Report<'a> {
             let (_, text) = effect.describe(is_done);
             lines.push(format!("{} {text}", format_key_count(keys.len() as u64)));
             if !is_done {
-                lines.extend(examples(keys, keys_max, "  ", |key| vec![format!("  {key}")]));
+                lines.extend(examples(keys, keys_max, "  ", |key| {
+                    vec![format!("  {}", plain_key(self.tables, key))]
+                }));
             }
         }
         let split_text = if is_pending { "to split" } else { "split" };
@@ -190,7 +195,9 @@ impl<'a> Report<'a> {
             Some(others) => format!("  revision {}, which also changed {others}", step.revision),
             None => format!("  revision {}", step.revision),
         }];
-        let line = |(key, it): &(&str, Exclusion)| vec![format!("    {key}: {}", it.describe().1)];
+        let line = |(key, it): &(&str, Exclusion)| {
+            vec![format!("    {}: {}", plain_key(self.tables, key), it.describe().1)]
+        };
         lines.extend(examples(&self.exclusions(step), keys_max, "    ", line));
         lines
     }
@@ -220,15 +227,23 @@ fn examples<T>(
 }
 
 /// Prints every key.
-pub(super) fn dry_run(plan: &Plan, output: &mut Output<'_>) -> Result<(), Failure> {
-    Report::new(plan).print(usize::MAX, output)?;
+pub(super) fn dry_run(
+    plan: &Plan,
+    tables: &[TableSummary],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    Report::new(plan, tables).print(usize::MAX, output)?;
     output.note("dry run: nothing was changed");
     Ok(())
 }
 
 /// Prints the counts and some examples. With JSON output, they go to stderr.
-pub(super) fn preview(plan: &Plan, output: &mut Output<'_>) -> Result<(), Failure> {
-    for line in Report::new(plan).lines(EXAMPLES_MAX, EXAMPLES_MAX) {
+pub(super) fn preview(
+    plan: &Plan,
+    tables: &[TableSummary],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    for line in Report::new(plan, tables).lines(EXAMPLES_MAX, EXAMPLES_MAX) {
         match output.format {
             Format::Table => output.line(&line)?,
             Format::Json => output.note(&line),
@@ -239,8 +254,12 @@ pub(super) fn preview(plan: &Plan, output: &mut Output<'_>) -> Result<(), Failur
 }
 
 /// Prints the counts, and every transaction that is kept or split. Fails if a bad value may remain.
-pub(super) fn outcome(plan: &Plan, output: &mut Output<'_>) -> Result<(), Failure> {
-    let report = Report::new(plan);
+pub(super) fn outcome(
+    plan: &Plan,
+    tables: &[TableSummary],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    let report = Report::new(plan, tables);
     report.print(EXAMPLES_MAX, output)?;
     let file = quote_path(&plan.file.path);
     if plan.edits.iter().any(|edit| edit.is_done) {

@@ -1,6 +1,7 @@
 //! Declared tables, the row check and backfills.
 
 mod backfills;
+mod catalog;
 mod edge_cases;
 mod guide;
 mod row_check;

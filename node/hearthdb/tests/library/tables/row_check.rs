@@ -1,7 +1,7 @@
 //! A release that cannot read its rows stops at its first node.
 
 use hearth::testing::Cluster;
-use hearth::{App, Id, Index, Key, NodeErrorKind, Result, Table};
+use hearth::{App, Index, Key, NodeErrorKind, Result, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -104,25 +104,6 @@ async fn the_status_names_rows_only_to_those_who_may_read_them() -> Result<()> {
     let tenant = admin.create_tenant("other").await;
     assert!(admin.get("/v1/cluster").await.unwrap().text().contains("users/"));
     assert!(!tenant.get("/v1/cluster").await.unwrap().text().contains("users/"));
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_catalog_follows_the_release_that_started_last() -> Result<()> {
-    const CATALOG: Table<Value> = Table::new("hearth/tables/");
-    let first = || old().table(JSON).table(Table::<i64>::new("a/")).table(Table::<i64>::new("b/"));
-    let second = || new().table(Table::<i64, (Id, bool)>::new("a/1/"));
-    let mut cluster = start(1, first, &[]).await;
-    let users = cluster.store(0).get(CATALOG.key("users/")).await?.unwrap().value;
-    assert_eq!(users, json!({"key": ["integer"], "columns": ["age"]}));
-
-    let imported = json!({"key": ["integer"], "key_columns": ["user_id"], "columns": ["x"]});
-    cluster.store(0).put(CATALOG.key("users/"), &imported).await?;
-    cluster.upgrade(second).await.unwrap();
-    assert_eq!(cluster.store(0).list(CATALOG).names().await?, ["a/1/", "b/", "users/"]);
-    let users = cluster.store(0).get(CATALOG.key("users/")).await?.unwrap().value;
-    assert_eq!(users["key_columns"], imported["key_columns"]);
-    assert_ne!(users["columns"], imported["columns"]);
     Ok(())
 }
 

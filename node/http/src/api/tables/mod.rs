@@ -1,6 +1,8 @@
 //! `/v1/tables`: the tables and their rows, for people and tools. Keys and indexed values are plain
 //! here, so that no client has to know their encodings.
 
+pub(crate) mod check;
+mod filter;
 mod index_range;
 pub(crate) mod rows;
 
@@ -80,6 +82,24 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     Ok((headers, reservation.into_response(&list)?).into_response())
 }
 
+async fn read_table(
+    caller: &Caller,
+    consistency: Consistency,
+    prefix: &str,
+) -> Result<TableSummary, Problem> {
+    let (view, _) = read_view(caller, consistency, None).await?;
+    let has_index = view.indexes.iter().any(|index| index.definition.prefix() == prefix);
+    let entry = KeyRange::single(format!("{CATALOG_PREFIX}{prefix}"));
+    let (mut tables, _) = read_catalog(caller, view, entry).await?;
+    tables.pop().or_else(|| has_index.then(|| TableSummary::new(prefix, None))).ok_or_else(|| {
+        let detail = format!(
+            "table: no table has the prefix {prefix:?}. Pass a whole prefix from GET /v1/tables, \
+             such as users/"
+        );
+        Problem::new(Code::NotFound, detail)
+    })
+}
+
 /// Returns the tables whose entries in the catalog are within `range`, and the memory for a response
 /// with them. A principal that may read a table need not be allowed to read its entry.
 async fn read_catalog(
@@ -97,7 +117,7 @@ async fn read_catalog(
     let index_bytes = view.indexes.iter().len() * INDEX_JSON_BYTES;
     let memory_bytes = |page: &RangePage| {
         let tables = page.records.iter().map(|(key, record)| {
-            TABLE_JSON_BYTES + 2 * key_json_bytes(key) + 2 * record.value_bytes()
+            TABLE_JSON_BYTES + 2 * key_json_bytes(key) + 4 * record.value_bytes()
         });
         TABLE_JSON_BYTES + index_bytes + tables.sum::<usize>()
     };

@@ -8,19 +8,20 @@ use bytes::Bytes;
 use hearthdb_api::encoding::Base64;
 use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::PAGE_KEYS_MAX;
-use hearthdb_api::tables::{CATALOG_PREFIX, RowItem, RowPage, TableSummary};
+use hearthdb_api::tables::{RowItem, RowPage, TableSummary};
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::{Caller, Consistency};
-use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::problem::Problem;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
 use hearthdb_state::state::contents::View;
 use hearthdb_store::schema::{decode_plain_name, encode_plain_name};
 use serde_json::value::RawValue;
 
+use super::filter::ColumnFilter;
 use super::index_range::{Filter, find_index, index_range};
-use super::read_catalog;
+use super::read_table;
 use crate::api::list::{LIMIT_DEFAULT, key_json_bytes, read_page};
 #[cfg(test)]
 use crate::extract::consistency::ReadQuery;
@@ -31,8 +32,10 @@ use crate::extract::{path, time};
 use crate::openapi::errors;
 use crate::response::PAGE_BYTES_MAX;
 
-const PARAMETERS: [&str; 10] =
-    ["index", "equal", "start", "end", "after", "limit", "reverse", "count", "revision", "at"];
+const PARAMETERS: [&str; 13] = [
+    "index", "equal", "start", "end", "after", "limit", "reverse", "count", "revision", "at",
+    "column", "operator", "value",
+];
 /// Upper bound on the JSON size of a page without its rows, and of a row without its key and value.
 const ITEM_JSON_BYTES: usize = 128;
 
@@ -79,6 +82,14 @@ pub(crate) struct RowQuery {
     /// An RFC 3339 time reads the rows as they were then. See `GET /v1/kv`.
     #[param(pattern = "^[0-9-]{10}[Tt][0-9:.]{8,}([Zz]|[+-][0-9:]{5})$")]
     at: Option<String>,
+    /// Returns only those rows of the page whose value in this column satisfies `operator`. `limit` and
+    /// `count` apply before this filter, so a page may be empty although it has a `next`.
+    column: Option<String>,
+    /// The condition of the filter. `contains` ignores case.
+    #[param(pattern = "^(eq|ne|lt|le|gt|ge|contains|null|not_null)$", default = "eq")]
+    operator: Option<String>,
+    /// The plain value to compare with, by the type of the column.
+    value: Option<String>,
 }
 
 /// List the rows of a table
@@ -98,6 +109,7 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let consistency = Consistency::from_parameters(&params)?;
     let mut request = parse_request(caller, &params).await?;
     let table = read_table(caller, consistency, &path::table(&uri)?).await?;
+    let column_filter = ColumnFilter::parse(&params, &table)?;
 
     // Until its range is known, the request counts as a scan of the whole table.
     request.range = KeyRange::prefix(&*table.prefix);
@@ -130,9 +142,11 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
         revision: page.revision,
         items: items
             .map(|((key, it), value)| to_item(&table, index, key, it.revision, value))
+            .filter(|item| column_filter.as_ref().is_none_or(|filter| filter.matches(item)))
             .collect(),
         next: last.map(|(key, _)| BASE64_URL_SAFE_NO_PAD.encode(key)),
         count: page.count,
+        scanned: column_filter.is_some().then_some(page.records.len() as u64),
     };
     headers.insert(HEARTH_REVISION, page.revision.into());
     Ok((headers, reservation.into_response(&body)?).into_response())
@@ -161,24 +175,6 @@ async fn parse_request(caller: &Caller, params: &Parameters) -> Result<RangeRequ
             None => params.number("revision", 1, u64::MAX)?,
         },
         ..RangeRequest::new(KeyRange::prefix(""))
-    })
-}
-
-async fn read_table(
-    caller: &Caller,
-    consistency: Consistency,
-    prefix: &str,
-) -> Result<TableSummary, Problem> {
-    let (view, _) = read_view(caller, consistency, None).await?;
-    let has_index = view.indexes.iter().any(|index| index.definition.prefix() == prefix);
-    let entry = KeyRange::single(format!("{CATALOG_PREFIX}{prefix}"));
-    let (mut tables, _) = read_catalog(caller, view, entry).await?;
-    tables.pop().or_else(|| has_index.then(|| TableSummary::new(prefix, None))).ok_or_else(|| {
-        let detail = format!(
-            "table: no table has the prefix {prefix:?}. Pass a whole prefix from GET /v1/tables, \
-             such as users/"
-        );
-        Problem::new(Code::NotFound, detail)
     })
 }
 

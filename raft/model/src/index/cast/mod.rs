@@ -6,7 +6,7 @@
 mod number;
 #[cfg(test)]
 mod tests;
-mod time;
+pub(super) mod time;
 
 use std::fmt;
 

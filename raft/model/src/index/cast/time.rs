@@ -37,7 +37,8 @@ pub(super) fn sort_key(json: &[u8]) -> Option<i128> {
 }
 
 /// The numbers of a timestamp, in the order of the arrays of the crate time.
-struct Timestamp {
+#[derive(Debug, Clone, Copy)]
+pub struct Timestamp {
     year: i32,
     /// From 1.
     day_of_year: i32,
@@ -48,6 +49,25 @@ struct Timestamp {
 }
 
 impl Timestamp {
+    /// Reads the text of a string, or a JSON array, as the cast does. Infinity is no timestamp.
+    pub fn parse(text: &str) -> Option<Self> {
+        let timestamp = Self::from_text(text).or_else(|| Self::from_array(text))?;
+        timestamp.sort_key().map(|_| timestamp)
+    }
+
+    /// Returns the seconds since 1970-01-01T00:00:00Z, and the nanoseconds. In a leap second, those
+    /// exceed a second, as in chrono.
+    pub fn to_unix(self) -> Option<(i64, u32)> {
+        let key = self.sort_key()?;
+        let seconds = key.div_euclid(UNITS_PER_SECOND).try_into().ok()?;
+        Some((seconds, key.rem_euclid(UNITS_PER_SECOND).try_into().ok()?))
+    }
+
+    /// Returns the year, its day, 4 numbers for the time, and 3 for the offset.
+    pub fn to_array(self) -> Vec<i32> {
+        [&[self.year, self.day_of_year][..], &self.time, &self.offset].concat()
+    }
+
     fn from_array(json: &str) -> Option<Self> {
         let elements = json.strip_prefix('[')?.strip_suffix(']')?.splitn(10, ',');
         let numbers = elements.map(|element| element.trim_ascii().parse().ok());

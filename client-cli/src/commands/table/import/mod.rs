@@ -1,5 +1,8 @@
 //! `hearth table import`
 
+mod checks;
+mod types;
+
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::io::BufRead;
@@ -9,16 +12,17 @@ use hearth_client::batch::Operation;
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 use hearth_client::kv::Consistency;
-use hearth_client::tables::{KeyColumn, KeyType, TableList, TableSummary};
+use hearth_client::tables::{ColumnInfo, ColumnType, KeyColumn, KeyType, TableList, TableSummary};
+use hearthdb_api::columns::VALUE_COLUMN;
 use hearthdb_api::tables::{
     CATALOG_PREFIX, KEY_PARTS_MAX, OWN_PREFIX, TableInfo, check_prefix, is_inside,
 };
 use hearthdb_model::index::Field;
-use hearthdb_store::schema::encode_plain_name;
+use hearthdb_store::schema::{Fields, check_row, encode_plain_name, to_notation, to_object};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::flat::{Fields, VALUE_COLUMN};
+use super::flat::COLUMNS_MAX;
 use super::rows::Cell;
 use super::{default_prefix, find_table};
 use crate::commands::kv::export_format::Entry;
@@ -38,8 +42,10 @@ const JSON: &str = "application/json";
         psql -At -c 'SELECT row_to_json(t.*) FROM payment t' >payment.jsonl &&\n    \
         hearth table import payment payment.jsonl --primary-key payment_id\n\n\
         Each line is an object. Its key columns become the primary key, and its other values are \
-        stored unchanged. A new table gets the prefix TABLE/, and the key types of its first row.\n\n\
-        Every invalid line is reported, and then nothing is written. A row that an index refuses is \
+        stored unchanged, or in the notation that the table's types require. A new table gets the prefix \
+        TABLE/, and the key types of its first row.\n\n\
+        Every invalid line is reported, and then nothing is written: one with a value of the wrong type, \
+        without a required column, or that the application cannot read. A row that an index refuses is \
         reported too, but the others are written. In both cases, the exit code is 1. The import is \
         not atomic; if it is interrupted, repeat it with --skip-existing.\n\n\
         With -o json: {\"imported\",\"kept\",\"refused\"}.")]
@@ -52,6 +58,10 @@ pub struct Import {
     /// The 1 to 4 columns of the primary key, in order
     #[arg(long, required = true, value_name = "COLUMNS", value_delimiter = ',')]
     primary_key: Vec<String>,
+    /// CSV with a line for each column: its name, its PostgreSQL type, and optionally t or f for NOT
+    /// NULL, and its default [default: the table's types, or else unknown ones]
+    #[arg(long, value_name = "FILE")]
+    types: Option<PathBuf>,
     /// Also store the key columns in the row, so that they can be indexed. Those that the table
     /// declares or indexes already are always stored
     #[arg(long)]
@@ -62,6 +72,9 @@ pub struct Import {
     /// Import into a table that has rows, and replace those with the same key
     #[arg(long, conflicts_with = "skip_existing")]
     overwrite: bool,
+    /// Replace a row even if its line lacks a column that the row has
+    #[arg(long, requires = "overwrite")]
+    drop_columns: bool,
     /// Import into a table that has rows, and keep those with the same key
     #[arg(long)]
     skip_existing: bool,
@@ -76,8 +89,10 @@ struct RowEncoder<'a> {
     table: &'a TableSummary,
     /// If the table is not declared, the first valid row determines the types.
     key: Option<Vec<KeyColumn>>,
-    /// The declared fields or, if there are none, those of the first row.
-    columns: Vec<String>,
+    /// The table with the types of `--types`, and the columns of the lines so far.
+    imported: TableSummary,
+    /// The types of the key's parts in `--types`.
+    key_types: Vec<Option<ColumnType>>,
 }
 
 impl Import {
@@ -93,7 +108,11 @@ impl Import {
         let table = &self.target(&tables)?;
         self.check_target(table).map_err(Failure::Failed)?;
         let mut encoder = RowEncoder::new(&self, table);
-        let staged = Input::parse(&self.file, |input| encoder.stage(input, output))?;
+        if let Some(file) = &self.types {
+            encoder.add_types(types::read(file)?, output);
+        }
+        let mut staged = Input::parse(&self.file, |input| encoder.stage(input, output))?;
+        self.check_with_cluster(client, table, &mut staged, output).await?;
         encoder.declare(client).await?;
 
         let total = format_count(staged.keys, "row");
@@ -117,6 +136,34 @@ impl Import {
             .json_or_line(&json!({"imported": set, "kept": kept, "refused": refused}), &summary)?;
         output.flush()?;
         if refused > 0 { Err(Failure::Reported) } else { Ok(()) }
+    }
+
+    async fn check_with_cluster(
+        &self,
+        client: &Client,
+        table: &TableSummary,
+        staged: &mut Staged,
+        output: &mut Output<'_>,
+    ) -> Result<(), Failure> {
+        let refuse_any = |lines: u64, remedy: &str| match lines {
+            0 => Ok(()),
+            _ => Err(Failure::Failed(format!(
+                "nothing was imported: {} refused. {remedy}",
+                format_count(lines, "line")
+            ))),
+        };
+        if self.overwrite && !self.drop_columns && table.rows > 0 {
+            let lines = checks::count_shortened_rows(client, table, staged, output).await?;
+            refuse_any(
+                lines,
+                "A line replaces its whole row. Add the columns, use `hearth table set`, or pass --drop-columns",
+            )?;
+        }
+        if table.has_application {
+            let lines = checks::count_unreadable_rows(client, table, staged, output).await?;
+            refuse_any(lines, "Correct or remove them")?;
+        }
+        Ok(())
     }
 
     /// Returns the table, which may be new. A write must name it exactly.
@@ -183,9 +230,39 @@ fn check_new_prefix(tables: &TableList, prefix: &str) -> Result<(), String> {
 impl<'a> RowEncoder<'a> {
     fn new(import: &'a Import, table: &'a TableSummary) -> Self {
         let key = table.key.iter().zip(&import.primary_key);
-        let key = key.map(|(column, name)| KeyColumn { name: name.clone(), r#type: column.r#type });
+        let key = key.map(|(column, name)| KeyColumn { name: name.clone(), ..column.clone() });
         let key = has_key_types(table).then(|| key.collect());
-        Self { import, table, key, columns: table.columns.clone() }
+        Self { import, table, key, imported: table.clone(), key_types: Vec::new() }
+    }
+
+    fn add_types(&mut self, columns: Vec<(String, ColumnInfo)>, output: &mut Output<'_>) {
+        if self.table.has_application {
+            output.note("the application's types apply to this table, instead of those in --types");
+            return;
+        }
+        for part in &self.import.primary_key {
+            let column = columns.iter().find(|(name, _)| name == part);
+            self.key_types.push(column.map(|(_, info)| info.r#type));
+        }
+        for (name, info) in columns {
+            if info.r#type == ColumnType::Unknown {
+                output.note(&format!("Hearth has no type for the column {name}, so it is unknown"));
+            }
+            // The members of an object would be columns, so JSON gives `value` no type.
+            if self.import.value.as_ref() == Some(&name) && info.r#type != ColumnType::Json {
+                self.imported.types.insert(VALUE_COLUMN.to_owned(), info);
+            } else if self.import.value.is_none() && self.is_stored(&name) {
+                self.add_column(&name);
+                self.imported.types.insert(name, info);
+            }
+        }
+    }
+
+    fn add_column(&mut self, name: &str) {
+        let columns = &mut self.imported.columns;
+        if columns.len() < COLUMNS_MAX && !columns.iter().any(|column| column == name) {
+            columns.push(name.to_owned());
+        }
     }
 
     /// Reports each invalid line, and fails if there was one.
@@ -215,6 +292,15 @@ impl<'a> RowEncoder<'a> {
                 "{} refused. Correct or remove them",
                 format_count(invalid, "line")
             ));
+        }
+        let has_declared_columns = self.table.has_application && !self.table.columns.is_empty();
+        for name in self.imported.columns.iter().skip(self.table.columns.len()) {
+            if has_declared_columns && self.table.column(name).is_none() {
+                output.note(&format!(
+                    "the application declares no column {}. It is stored anyway",
+                    quote(name)
+                ));
+            }
         }
         staging.finish()
     }
@@ -263,33 +349,57 @@ impl<'a> RowEncoder<'a> {
 
     fn encode_row(&mut self, fields: &[(Cow<'_, str>, &RawValue)]) -> Result<String, String> {
         let has_no_columns = self.table.is_declared && self.table.columns.is_empty();
-        match (&self.import.value, fields) {
-            (Some(column), [(name, value)]) if name == column => Ok(value.get().to_owned()),
-            (Some(column), _) => Err(format!("--value needs only the key and the column {column}")),
+        let row = match (&self.import.value, fields) {
+            (Some(column), [(name, value)]) if name == column => {
+                self.convert(VALUE_COLUMN, value)?.into_owned()
+            }
+            (Some(column), _) => {
+                return Err(format!("--value needs only the key and the column {column}"));
+            }
             // This is the export of a row that is not an object.
             (None, [(name, _)]) if name == VALUE_COLUMN && has_no_columns => {
-                Err(format!("the rows of this table may not be objects. Pass --value {name}"))
+                return Err(format!(
+                    "the rows of this table may not be objects. Pass --value {name}"
+                ));
             }
             (None, _) => {
-                if self.columns.is_empty() {
-                    self.columns = fields.iter().map(|(name, _)| name.to_string()).collect();
+                let mut members = Vec::new();
+                for (name, json) in fields {
+                    self.add_column(name);
+                    members.push((name, self.convert(name, json)?));
                 }
-                let members =
-                    fields.iter().map(|(name, it)| format!("{}:{}", json!(name), it.get()));
-                Ok(format!("{{{}}}", Vec::from_iter(members).join(",")))
+                to_object(members)
             }
-        }
+        };
+        // Adding a column has not turned a table of other values into one of objects.
+        let table = if self.table.has_scalar_rows() { self.table } else { &self.imported };
+        check_row(table, &row).map(|()| row)
     }
 
-    /// Writes the table's entry in the catalog.
+    fn convert<'j>(&self, field: &str, json: &'j RawValue) -> Result<Cow<'j, str>, String> {
+        let Some((name, info)) = self.imported.column(field) else { return Ok(json.get().into()) };
+        to_notation(info, json.get()).map_err(|reason| format!("the column {name} {reason}"))
+    }
+
+    /// Writes the table's entry in the catalog. To that of an application, it only adds the key's names.
     async fn declare(&self, client: &Client) -> Result<(), Failure> {
-        let mut columns = self.columns.clone();
-        let kept = self.import.primary_key.iter().filter(|name| self.is_stored(name));
-        columns.extend(kept.filter(|name| !self.columns.contains(name)).cloned());
+        let has_application = self.table.has_application;
+        if has_application && self.table.has_key_names {
+            return Ok(());
+        }
+        let table = if has_application { self.table } else { &self.imported };
+        let key = self.key.iter().flatten();
+        let stated_type = |position: usize| self.key_types.get(position).copied().flatten();
         let info = TableInfo {
-            key: self.key.iter().flatten().map(|column| column.r#type).collect(),
+            key: key.clone().map(|part| part.r#type).collect(),
             key_columns: self.import.primary_key.clone(),
-            columns,
+            key_column_types: key
+                .enumerate()
+                .map(|(position, part)| stated_type(position).unwrap_or(part.column_type))
+                .collect(),
+            columns: table.columns.clone(),
+            types: table.types.clone(),
+            has_application,
         };
         let key = format!("{CATALOG_PREFIX}{}", self.table.prefix);
         let put = Operation::put(&key, json!(info).to_string()).content_type(JSON);
@@ -327,5 +437,5 @@ fn key_part(
             ));
         }
     };
-    Ok((KeyColumn { name: name.to_owned(), r#type }, value))
+    Ok((KeyColumn { name: name.to_owned(), r#type, column_type: r#type.column_type() }, value))
 }
