@@ -2,8 +2,8 @@
 
 import { createTable, el, span } from './dom.js';
 import { escapeInvisible, formatCount, formatName, formatNumber } from './format.js';
-import { nameParameter } from './names.js';
 import { link } from './page.js';
+import { readTables, renderKeyLink } from './plain-keys.js';
 
 const STATE_CLASSES = { watching: 'good', failed: 'bad' };
 
@@ -33,13 +33,12 @@ function scanRow(scan) {
 }
 
 /** Returns each failed row once, although every node reports it. */
-function failureRows(scans) {
+function failureRows(scans, tables) {
   const rows = new Map();
   for (const scan of scans)
     for (const { key, error } of scan.failures ?? []) {
       const id = JSON.stringify([scan.backfill, scan.index, key]);
-      const href = link('keys', nameParameter('key', key));
-      const row = el('a', { className: 'name', href }, formatName(key));
+      const row = renderKeyLink(tables, key);
       const reason = el('div', { className: 'name' }, escapeInvisible(error));
       rows.set(id, { id, cells: [renderName(scan), [row, reason]] });
     }
@@ -59,10 +58,12 @@ export function backfillsView() {
     failures.element,
   ]);
   const parts = [el('h2', {}, 'Backfills'), el('p', { className: 'muted' }, hint), scans.element];
+  let tables = [];
+  readTables().then(items => (tables = items));
   return {
     element: el('div', {}, parts, failedRows),
     showCluster({ table_scans: tableScans = [] }) {
-      const rows = failureRows(tableScans);
+      const rows = failureRows(tableScans, tables);
       scans.show(tableScans.map(scanRow));
       failures.show(rows);
       failedRows.hidden = rows.length === 0;

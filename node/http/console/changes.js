@@ -1,4 +1,5 @@
-// The Changes view: the numbers of changes over time, and the transactions of a chosen period.
+// The Changes view: the numbers of changes over time, and the latest transactions, or those of a
+// chosen period.
 //
 // Parameters: `prefix` selects the keys, and `hours` how far back the chart reaches. `first` and `last`
 // are the revisions of the chosen period.
@@ -7,6 +8,7 @@ import { getJson } from './api.js';
 import { button, createTable, el, field, row, span, update } from './dom.js';
 import { escapeInvisible, formatCount, formatName, formatNumber, formatTime, quoteForShell } from './format.js';
 import { childController, link } from './page.js';
+import { readTables, renderKeyLink } from './plain-keys.js';
 import { parseRow } from './rows.js';
 
 const MINUTE_MS = 60_000;
@@ -15,6 +17,7 @@ const HOURS = { 1: 'Last hour', 6: 'Last 6 hours', 24: 'Last day', 168: 'Last we
 /** Number of `.series-N` classes in the style sheet. The last one is for all further tables. */
 const COLOURS = 5;
 const PAGE_CHANGES = 100;
+const LATEST_TRANSACTIONS = 25;
 const PREVIEW_CHARS_MAX = 60;
 
 const changesOf = count => count.created + count.updated + count.deleted;
@@ -111,36 +114,63 @@ function describe({ before, after }) {
   return changed.map(name => `${preview(name)}: ${values(name)}`).join(', ') || '(the same fields)';
 }
 
-function toRows({ revision, time, changes, other_changes: others, reverts }) {
+function toRows({ revision, time, changes, other_changes: others, reverts }, tables) {
   const rows = changes.map((change, i) => {
     const { key, event, before, after } = change;
     const verb = !before ? 'create' : after ? 'update' : event;
-    const name = el('a', { href: link('keys', { key }), className: 'name' }, formatName(key));
-    return [i === 0 && formatTime(time), verb, name, describe(change)];
+    return [i === 0 && formatTime(time), verb, renderKeyLink(tables, key), describe(change)];
   });
   if (reverts) rows.push([false, 'revert', '', `of ${formatCount(reverts.length, 'transaction')}`]);
   if (others > 0) rows.push([false, '', '', span('muted', `and ${formatCount(others, 'other key')}`)]);
   return rows.map((cells, i) => ({ id: `${revision}.${i}`, cells: [`${revision}`, ...cells] }));
 }
 
-function renderPeriod({ prefix, first, last }) {
+/** Returns the revisions of the last few transactions that `counts` cover. */
+function findLatest(counts) {
+  const newestFirst = counts.toSorted((a, b) => b.last_revision - a.last_revision);
+  const last = newestFirst[0].last_revision;
+  let [first, missing] = [last, LATEST_TRANSACTIONS];
+  for (const count of newestFirst) {
+    const isLast = count.transactions >= missing;
+    first = Math.min(first, isLast ? Math.max(count.first_revision, count.last_revision - missing + 1) : count.first_revision);
+    missing -= count.transactions;
+    if (isLast) break;
+  }
+  return { first, last };
+}
+
+/** Lists the transactions of these revisions, oldest first. */
+function renderTransactions({ prefix, first, last }) {
   const table = createTable('Transactions', ['Revision', 'Time', 'Event', 'Key', 'Change'], 'None.');
   const footer = el('p');
+  const tables = readTables();
   async function showPage(after) {
     try {
       let page = { items: [], next: after };
       while (page.next && page.items.length === 0)
         page = await getJson('/v1/changes', { prefix, after: page.next, until: last, limit: PAGE_CHANGES });
-      await table.show(page.items.flatMap(toRows));
+      const known = await tables;
+      await table.show(page.items.flatMap(item => toRows(item, known)));
       footer.replaceChildren(page.next ? button('Later changes', () => showPage(page.next)) : '');
     } catch (error) {
       update(footer, span('bad', `Cannot read the changes: ${error.message}`));
     }
   }
   showPage(`${first - 1}`);
+  return [table.element, footer];
+}
+
+function renderLatest(prefix, counts) {
+  if (counts.length === 0) return [el('p', { className: 'muted' }, 'Nothing has changed in this period.')];
+  const hint = 'Select a bar to list its transactions, and to undo them. With Shift, select a longer period.';
+  const list = renderTransactions({ prefix, ...findLatest(counts) });
+  return [el('h3', {}, 'Latest transactions'), el('p', { className: 'muted' }, hint), ...list];
+}
+
+function renderPeriod({ prefix, first, last }) {
   const command = `hearth kv revert --to ${first - 1} --until ${last} -- ${quoteForShell(prefix)}`;
   const undo = el('p', {}, 'To undo these transactions, run ', el('code', {}, command));
-  return [el('h3', {}, `Revisions ${first} to ${last}`), undo, table.element, footer];
+  return [el('h3', {}, `Revisions ${first} to ${last}`), undo, ...renderTransactions({ prefix, first, last })];
 }
 
 export function changesView(signal) {
@@ -161,6 +191,12 @@ export function changesView(signal) {
     chart.querySelectorAll('button')[focused]?.focus();
   }
 
+  const isPeriodChosen = () => place.first && place.last;
+  function showList() {
+    if (isPeriodChosen()) period.replaceChildren(...renderPeriod(place));
+    else period.replaceChildren(...(bars ? renderLatest(place.prefix, bars.flatMap(bar => bar.counts)) : []));
+  }
+
   async function load() {
     controller?.abort();
     const own = (controller = childController(signal));
@@ -171,6 +207,7 @@ export function changesView(signal) {
       if (own.signal.aborted) return;
       bars = toBars(counts, place.hours, endMs);
       showChart();
+      if (!isPeriodChosen()) showList();
     } catch (error) {
       if (!own.signal.aborted) update(chart, span('bad', `Cannot count the changes: ${error.message}`));
     }
@@ -184,8 +221,7 @@ export function changesView(signal) {
     [prefix.value, hours.value] = [place.prefix, place.hours];
     if (place.prefix !== previous?.prefix || place.hours !== previous.hours) load();
     else if (bars) showChart();
-    const hint = 'Select a bar to list its transactions. With Shift, select a longer period.';
-    period.replaceChildren(...(first && last ? renderPeriod(place) : [el('p', { className: 'muted' }, hint)]));
+    showList();
   }
 
   function onsubmit(event) {

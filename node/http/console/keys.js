@@ -18,11 +18,10 @@ import {
 import { listKeys, searchKeys } from './kv.js';
 import { nameParameter, parseName } from './names.js';
 import { childController, confirmDiscard, findWarning, link, poll } from './page.js';
-import { FIELDS_MAX, PAGE_BYTES_MAX, findFields, parseRow, renderCell } from './rows.js';
+import { decodeKey, readTables } from './plain-keys.js';
 
 const DELIMITER = '/';
 const PAGE_ROWS = 100;
-const METADATA = ['Revision', 'Size', 'Expires'];
 const TYPING_DELAY_MS = 200;
 
 const folderOf = key => key.slice(0, key.lastIndexOf(DELIMITER) + 1);
@@ -51,29 +50,23 @@ function renderBreadcrumbs(place) {
   return [crumb('All keys', ''), ...folders];
 }
 
-function toRows({ prefixes, items }, place, renderFields) {
+function toRows({ prefixes, items }, place, tables) {
   const folder = folderOf(place.prefix);
   const nameCell = (name, target) => {
-    const text = formatName(name.slice(folder.length) || name);
-    return el('a', { className: 'name', href: placeLink(target) }, text);
+    const plain = name === target.key && decodeKey(tables, name);
+    const parts = plain && plain.table.prefix === folder ? plain.parts : [name.slice(folder.length) || name];
+    return el('a', { className: 'name', href: placeLink(target) }, parts.map(formatName).join(', '));
   };
   const folderRows = prefixes.map(prefix => ({
     id: `folder ${prefix}`,
     className: 'folder',
-    cells: [
-      nameCell(prefix, { key: place.key, prefix }),
-      ...renderFields(null),
-      '',
-      span('muted', 'folder'),
-      '',
-    ],
+    cells: [nameCell(prefix, { key: place.key, prefix }), '', span('muted', 'folder'), ''],
   }));
   const keyRows = items.map(item => ({
     id: `key ${item.key}`,
     className: item.key === place.key ? 'selected' : '',
     cells: [
       nameCell(item.key, { ...place, key: item.key }),
-      ...renderFields(item.key),
       item.revision,
       formatBytes(item.size),
       formatExpiry(item).replace('never', ''),
@@ -85,23 +78,20 @@ function toRows({ prefixes, items }, place, renderFields) {
 /** Creates the list for one prefix and page. `render` updates its links after the key changed. */
 function createList(signal, getPlace, { onSearchAgain, onDelete }) {
   const { prefix, contains, after } = getPlace();
-  const table = createTable('Keys', ['Key', ...METADATA], 'No matching keys.');
+  const table = createTable('Keys', ['Key', 'Revision', 'Size', 'Expires'], 'No matching keys.');
   const breadcrumbs = el('nav', { className: 'breadcrumbs', ariaLabel: 'Folders' });
   const [pages, total] = [span('pages'), el('span', { className: 'muted', ariaLive: 'polite' })];
   const note = span('muted');
   let page = null;
-  /** The fields of each key's value, and the versions that they were read from. */
-  let [rows, versions] = [new Map(), null];
+  let tables = [];
 
   function render() {
     const place = getPlace();
     update(breadcrumbs, renderBreadcrumbs(place));
+    const own = tables.find(it => prefix.startsWith(it.prefix));
+    update(note, own && el('a', { href: link('tables', { table: own.prefix }) }, 'Show as a table'));
     if (!page) return;
-    const all = findFields([...rows.values()]);
-    const fields = all.slice(0, FIELDS_MAX);
-    const renderFields = key => fields.map(name => renderCell(rows.get(key)?.get(name)));
-    table.show(toRows(page, place, renderFields), ['Key', ...fields.map(renderCell), ...METADATA]);
-    update(note, all.length > FIELDS_MAX && `Showing ${FIELDS_MAX} of ${all.length} fields.`);
+    table.show(toRows(page, place, tables));
     update(pages, pageLinks(after, page.next, after => placeLink({ ...place, after })));
   }
 
@@ -131,26 +121,14 @@ function createList(signal, getPlace, { onSearchAgain, onDelete }) {
   }
 
   async function refresh() {
-    const query = { after, delimiter: DELIMITER, limit: PAGE_ROWS };
-    page = await listKeys(prefix, query);
-    // An unreadable value must not hide the keys.
-    await readRows(query).finally(() => signal.aborted || render());
+    page = await listKeys(prefix, { after, delimiter: DELIMITER, limit: PAGE_ROWS });
+    if (!signal.aborted) render();
   }
 
-  /** Reads the values of the page, if they have changed and could be JSON rows of a modest size. */
-  async function readRows(query) {
-    const { items, revision } = page;
-    const current = JSON.stringify(items.map(item => [item.key, item.revision]));
-    if (current === versions) return;
-    rows = new Map();
-    const bytes = items.reduce((sum, item) => sum + item.size, 0);
-    if (bytes <= PAGE_BYTES_MAX && items.some(item => item.size > '{}'.length)) {
-      const values = await listKeys(prefix, { ...query, revision, text: true });
-      rows = new Map(values.items.map(item => [item.key, parseRow(item.text)]));
-    }
-    versions = current;
-  }
-
+  readTables().then(items => {
+    tables = items;
+    if (!signal.aborted) render();
+  });
   if (contains) search();
   else poll(signal, refresh);
   const prefixActions = prefix.isWellFormed() && [

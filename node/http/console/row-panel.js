@@ -1,12 +1,14 @@
-// The open row of a table: its fields, its changes by field, and restoring one of its versions.
+// The open row of a table: its fields, its changes by field, editing a field, and restoring a version.
 
+import { columnInfo, formatValue, listColumns, readColumn } from './columns.js';
 import { button, el, row, span } from './dom.js';
 import { escapeInvisible, formatExpiry, formatName, formatTime } from './format.js';
 import { renderHistory } from './history.js';
 import { putKey, readKey } from './kv.js';
 import { nameParameter } from './names.js';
 import { link, poll } from './page.js';
-import { splitRow, typeClass, unquote } from './rows.js';
+import { createCellEditor } from './row-editor.js';
+import { splitRow, typeClass } from './rows.js';
 import { decodeText, equalBytes } from './value.js';
 import { createWriter } from './writer.js';
 
@@ -56,7 +58,7 @@ function renderFieldChanges(previous, next) {
 }
 
 /** Returns an element for the row with this stored `key`, as it is now or was `at` a time. */
-export function createRowPanel(signal, { key, title, at }, onClose) {
+export function createRowPanel(signal, { table, key, title, at }, { onClose, onWrite }) {
   const [details, history] = [el('div', {}, el('p', { className: 'muted' }, 'Loading…')), el('div')];
   const review = el('fieldset');
   const writer = createWriter(signal, review);
@@ -70,6 +72,38 @@ export function createRowPanel(signal, { key, title, at }, onClose) {
     const write = { ...putKey(key, stored, draft), failure: 'Not restored', explanations };
     if (await writer.send(write)) writer.say(`Restored revision ${version.revision}.`, 'good');
     review.replaceChildren();
+    onWrite();
+  }
+
+  /** The edit is of the row as it was shown, so that it cannot undo a write that the user has not seen. */
+  function openEditor(stored, name, json) {
+    const onCancel = () => review.replaceChildren();
+    async function save(bytes) {
+      const draft = { bytes, contentType: stored.content_type, expiry: 'keep' };
+      const explanations = { precondition_failed: 'the row has changed since you began this edit.' };
+      if (await writer.send({ ...putKey(key, stored, draft), explanations })) writer.say('Saved.', 'good');
+      review.replaceChildren();
+      onWrite();
+    }
+    function onValid(bytes) {
+      const actions = row(button('Write this', () => save(bytes), 'primary'), button('Cancel', onCancel));
+      const changes = renderFieldChanges(stored, { bytes });
+      review.replaceChildren(el('div', { className: 'review', tabIndex: -1 }, changes, actions));
+      review.firstChild.focus();
+    }
+    writer.say('');
+    review.replaceChildren(createCellEditor({ table, stored, name, json }, { onValid, onCancel }));
+    review.querySelector('textarea').focus();
+  }
+
+  function renderColumn(item, fields, name) {
+    const { json, isDefault } = readColumn(table, fields, name);
+    const text = json === undefined ? '(none)' : clip(formatValue(columnInfo(table, name), json));
+    const value = span(`${typeClass(json ?? 'null')} ${isDefault ? 'default' : ''}`, text);
+    const isEditable = !at && !table.key.some(part => part.name === name);
+    const edit = isEditable && button('Edit…', () => openEditor(item, name, json), 'edit');
+    if (edit) edit.ariaLabel = `Edit ${formatName(name)}`;
+    return [name, [edit, value, isDefault && json !== undefined && span('muted', ' (default)')]];
   }
 
   function openReview(version) {
@@ -112,10 +146,8 @@ export function createRowPanel(signal, { key, title, at }, onClose) {
     const time = at && el('p', { className: 'notice warn' }, `As of ${formatTime(at)}.`);
     const absence = at ? 'The row did not exist then.' : 'The row does not exist.';
     if (!item) return [time, el('p', {}, absence)];
-    const fields = [...fieldsOf(item)].map(([name, json]) => [
-      name,
-      span(typeClass(json), clip(unquote(json))),
-    ]);
+    const stored = fieldsOf(item);
+    const fields = listColumns(table, [stored]).map(name => renderColumn(item, stored, name));
     const edit = el('a', { href: link('keys', nameParameter('key', key)) }, 'Edit as JSON');
     const action = at ? restoreButton(item, 'Restore this version…') : edit;
     return [time, ...renderFields(fields), action && row(action)];
@@ -129,7 +161,7 @@ export function createRowPanel(signal, { key, title, at }, onClose) {
     details.replaceChildren(...renderDetails(shown).filter(Boolean));
     history.replaceChildren(renderHistory(key, renderChange, EXPANDED_CHANGES));
   });
-  const heading = el('h2', { tabIndex: -1, title: key }, formatName(title));
+  const heading = el('h2', { tabIndex: -1, title: key }, title);
   const header = el('div', { className: 'title' }, heading, button('Close', onClose));
   const onkeydown = event => event.key === 'Escape' && onClose();
   return el('div', { onkeydown }, header, details, review, writer.element, history);

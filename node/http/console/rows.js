@@ -1,11 +1,8 @@
-// Shows the JSON objects in a page of keys as the rows of a table.
+// Splits JSON into fields without changing their text, and shows them as cells.
 
 import { el } from './dom.js';
 import { escapeInvisible } from './format.js';
 
-/** Maximum size of the values that are read for one page. */
-export const PAGE_BYTES_MAX = 1024 * 1024;
-export const FIELDS_MAX = 12;
 const CELL_LENGTH_MAX = 600;
 const STRING_OR_PUNCTUATION = /"[^"\\]*(?:\\.[^"\\]*)*"|[[\]{},:]/g;
 
@@ -65,14 +62,6 @@ export const unquote = json => (json.startsWith('"') ? JSON.parse(json) : json);
 /** Returns a class for the type of a JSON value. */
 export const typeClass = json =>
   /^[-\d]/.test(json) ? 'number' : /^[tf]/.test(json) ? 'boolean' : json === 'null' ? 'null' : '';
-
-/** Returns the names of all fields, or none unless most of the rows have a field in common. */
-export function findFields(rows) {
-  const counts = new Map();
-  for (const name of rows.flatMap(row => [...row.keys()]))
-    counts.set(name, (counts.get(name) ?? 0) + 1);
-  return [...counts.values()].some(count => count > rows.length / 2) ? [...counts.keys()] : [];
-}
 
 /** Renders untrusted text on one line of limited width. Its tooltip has more. */
 export function renderCell(text = '') {

@@ -1,7 +1,8 @@
 // The Tables view: the tables, one page of rows as a grid, and an open row.
 //
 // Parameters: `table` is the prefix, and `key` the stored key of the open row. `index`, `equal`,
-// `start`, `end`, `reverse`, `at` and `after` are those of `GET /v1/tables/{table}`.
+// `start`, `end`, `reverse`, `at`, `after`, `column`, `operator` and `value` are those of
+// `GET /v1/tables/{table}`.
 
 import { getJson } from './api.js';
 import { el, span, update } from './dom.js';
@@ -9,10 +10,11 @@ import { formatName, formatNumber } from './format.js';
 import { createGrid } from './grid.js';
 import { createLookup } from './lookup.js';
 import { childController, confirmDiscard, link, poll } from './page.js';
+import { formatKey } from './plain-keys.js';
 import { createRowPanel } from './row-panel.js';
 
 function parsePlace(parameters) {
-  const names = ['table', 'index', 'start', 'end', 'reverse', 'at', 'after', 'key'];
+  const names = ['table', 'index', 'start', 'end', 'reverse', 'at', 'after', 'column', 'operator', 'value', 'key'];
   const place = Object.fromEntries(names.map(name => [name, parameters.get(name)]));
   return { ...place, equal: parameters.getAll('equal') };
 }
@@ -69,16 +71,19 @@ export function tablesView(signal) {
       const focused = main.contains(document.activeElement) && document.activeElement.name;
       const title = el('h2', {}, formatName(table.name), ' ', span('name muted', formatName(prefix)));
       const lookup = createLookup(table, query, changes => {
-        location.hash = linkTo({ ...changes, after: null, key: null });
+        const hash = linkTo({ ...changes, after: null, key: null });
+        if (hash === location.hash) grid.refresh();
+        location.hash = hash;
       });
       main.replaceChildren(title, lookup, grid.element);
       if (focused) lookup.elements[focused]?.focus();
     });
     grid?.select(key, linkTo);
-    reopen('panel', [prefix, key, place.at], signal => {
+    reopen('panel', [table && prefix, key, place.at], signal => {
       const close = () => (location.hash = link('tables', { ...place, table: prefix, key: null }));
-      const row = { key, title: grid?.describe(key) || key, at: place.at };
-      panel.replaceChildren(...(key ? [createRowPanel(signal, row, close)] : []));
+      if (!key || !table) return panel.replaceChildren();
+      const row = { table, key, title: formatKey(catalog.items, key), at: place.at };
+      panel.replaceChildren(createRowPanel(signal, row, { onClose: close, onWrite: () => grid?.refresh() }));
       panel.querySelector('h2')?.focus();
     });
   }

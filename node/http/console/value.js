@@ -95,14 +95,17 @@ function toEditable(bytes) {
   return { text, encode, note: kept.length > 0 && `Edits keep the ${kept.join(' and ')}.` };
 }
 
+/** Saves bytes or text in a file. */
+export function saveFile(name, contents) {
+  // A blob has the console's origin, so it must not get a type that a browser would render.
+  const href = URL.createObjectURL(new Blob([contents], { type: 'application/octet-stream' }));
+  el('a', { href, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}
+
 /** Returns a button that saves `bytes` in a file named after `key`. */
 export const downloadButton = (key, getBytes, label = 'Download') =>
-  button(label, () => {
-    // A blob has the console's origin, so it must not get a type that a browser would render.
-    const href = URL.createObjectURL(new Blob([getBytes()], { type: 'application/octet-stream' }));
-    el('a', { href, download: key.split('/').findLast(Boolean) ?? 'value' }).click();
-    setTimeout(() => URL.revokeObjectURL(href), 60_000);
-  });
+  button(label, () => saveFile(key.split('/').findLast(Boolean) ?? 'value', getBytes()));
 
 /** Creates the control for a value. `onUpload` receives each file after it has become the value. */
 export function createValueField(key, { onUpload, onError }) {

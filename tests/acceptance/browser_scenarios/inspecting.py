@@ -18,7 +18,7 @@ def check(sandbox, browser):
     page = browser.open(f"{node.url}#keys")
     for step in (
         invalid_json, formatted_json, hex_view, binary_keys, search, folder_delete,
-        folder_conflicts, permanent_delete, json_rows, indexes, queues, interrupted_jobs,
+        folder_conflicts, permanent_delete, indexes, queues, interrupted_jobs,
         schedules, sessions, age_names, compute, charts, changes,
     ):
         step(node, page)
@@ -54,6 +54,8 @@ def changes(node, page):
     last = node.item("prices/tea")["revision"]
     page.go("changes", prefix="prices/")
     page.shows("prices/ 2", ".legend")
+    page.shows("cents: 9007199254740993 → 9007199254740992", ".transactions")
+    ensure("revert" not in page.text(".period"), "the latest transactions are offered for a revert")
     page.run("() => [...document.querySelectorAll('.bars button:enabled')].at(-1).click()")
     page.shows("cents: 9007199254740993 → 9007199254740992", ".transactions")
     page.shows(f"--until {last} -- prices/", ".period")
@@ -211,21 +213,6 @@ def permanent_delete(node, page):
     page.click("Delete 1 key")
     page.says("Deleted 1 key ")
     ensure("revert" not in page.text(".review"), "an undo is promised")
-
-
-def json_rows(node, page):
-    """JSON rows appear as a table with exact numbers, which follows their changes"""
-    node.put("rows/1", '{"id":9007199254740993,"city":"<b>"}')
-    node.put("rows/2", '{"city":"<b>","tags":[1.0]}')
-    node.put("rows/3", "{broken")
-    page.go("keys", prefix="rows/")
-    page.shows("city", ".keys")
-    cells = """() => [...document.querySelectorAll('.keys tr')]
-      .map(row => [...row.cells].slice(0, -3).map(cell => cell.textContent).join('|'))"""
-    expected = ["Key|id|city|tags", "1|9007199254740993|<b>|", "2||<b>|[1.0]", "3|||"]
-    ensure_equal("the table", expected, page.run(cells))
-    node.put("rows/2", "text")
-    page.until("a plain list", lambda: page.run(cells) == ["Key", "1", "2", "3"])
 
 
 def indexes(node, page):

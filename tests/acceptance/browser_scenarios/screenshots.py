@@ -51,15 +51,16 @@ def add_application_data(node):
 
 
 def add_tables(node):
-    def put_rows(table, key_columns, rows):
-        entry = {"key": ["integer"] * len(key_columns), "key_columns": key_columns, "columns": []}
+    def put_rows(table, key_columns, types, rows):
+        entry = {"key": ["integer"] * len(key_columns), "key_columns": key_columns, "columns": list(types)}
+        entry["types"] = {name: {"type": kind} for name, kind in types.items()}
         node.put(f"hearth/tables/{table}/", json.dumps(entry))
         for name, row in rows:
             node.put(f"{table}/" + "#".join(f"{part:020}" for part in name), json.dumps(row))
 
     for index in "payments/:by:customer_id,paid_at::time", "payments/:by:amount::number":
         node.call("PUT", f"/v1/indexes/{index}")
-    put_rows("film-actors", ["film_id", "actor_id"], [((n // 3, n), {"lead": n % 3 == 0}) for n in range(3, 40)])
+    put_rows("film-actors", ["film_id", "actor_id"], {"lead": "boolean"}, [((n // 3, n), {"lead": n % 3 == 0}) for n in range(3, 40)])
     payments = [((n,), {
         "customer_id": 11 + n * 7 % 9, "amount": n * 37 % 120 + 0.99, "method": ["card", "sepa"][n % 3 // 2],
         "paid_at": f"2026-11-{1 + n // 8:02}T{n * 5 % 24:02}:{n * 13 % 60:02}:00Z", "refunded": n % 11 == 0,
@@ -67,7 +68,9 @@ def add_tables(node):
     }) for n in range(1, 200)]
     name, row = payments[3]
     changes = [(name, row | {"amount": 12.5}), (name, row | {"amount": 0, "refunded": True})]
-    put_rows("payments", ["id"], payments + changes)
+    types = {"customer_id": "unsigned", "amount": "decimal", "method": "text", "paid_at": "time",
+             "refunded": "boolean", "coupon": "text", "items": "json"}
+    put_rows("payments", ["id"], types, payments + changes)
 
 
 def send_traffic(node, page):
@@ -106,18 +109,22 @@ def save(sandbox, browser, directory):
     page.go("tables", table="payments/")
     capture("tables", "50 of 199 rows", 640)
     page.click("4")
+    page.shows("Edit…", "dd")
+    page.run("() => document.querySelectorAll('dd .edit')[1].click()")
+    capture("table-edit", "Text needs no quotes", 640)
     page.click("Restore…")
     capture("table-row", "Restore this row", 900)
     page.go("tables", table="payments/", index="payments/:by:customer_id,paid_at::time", equal=15)
     capture("table-lookup", "The index omits", 560)
+    page.go("tables", table="payments/", column="amount", operator="gt", value=110)
+    capture("table-filter", "Found", 560)
     page.click("Runbook")
     capture("runbook", "quorum", 1100)
     page.go("keys", prefix="users/")
-    capture("rows", "ada@", 470)
     page.click("1002")
     capture("row", "Download this version", 850)
     page.click("Changes")
-    page.shows("per minute")
+    capture("latest-changes", "payments 4", 700)
     page.run("() => [...document.querySelectorAll('.bars button:enabled')].at(-1).click()")
     capture("changes", "To undo these", 700)
     page.click("Indexes")

@@ -4,7 +4,7 @@ import json
 import time
 
 from etcd_scenarios.cluster import Cluster
-from etcd_scenarios.sandbox import ensure, ensure_equal
+from etcd_scenarios.sandbox import ensure, ensure_equal, wait_until
 
 from .client import Client, Console
 
@@ -31,9 +31,9 @@ def grid(node, page):
     node.put(key(3), '{"customer":15,"amount":9.5,"note":null}')
     rows = "2|5|10|", "3|15|9.5|null", f'{2**64 - 1}|15|12345678901234567890.10|<b>,"next":1}}'
     shows_rows(page, *rows)
-    ensure_equal("the headings", "id ↑|customer|amount|note", page.run(CELLS)[0])
+    ensure_equal("the headings", "id ↑integer|customerunknown|amountunknown|noteunknown", page.run(CELLS)[0])
     page.shows("3", ".table-list")
-    page.click("id ↑")
+    page.run("() => document.querySelector('.rows th a').click()")
     shows_rows(page, *reversed(rows))
     page.type("[name=equal0]", "3")
     page.press("Enter")
@@ -116,6 +116,85 @@ def past(node, page):
     ensure(b"kept" in node.item(key(9))["value"], "another version was restored")
 
 
+def add_users(node):
+    types = {
+        "name": {"type": "text", "is_required": True, "is_not_null": True}, "credit": {"type": "decimal"},
+        "seen": {"type": "time"}, "avatar": {"type": "bytes"}, "is_banned": {"type": "boolean", "default": "false"},
+    }
+    node.put("hearth/tables/users/", json.dumps({"key": ["string", "integer"], "columns": list(types), "types": types}))
+    ann = '{"name":"Ann","credit":"9.50","seen":[2027,9,13,0,0,0,1,0,0],"avatar":"AP8Q"}'
+    node.put("users/a%20b#-9999999999999999998", ann, ttl="1h")
+    node.put(f"users/c#{1:020}", '{"name":"\\"Bo\\"","credit":"120","seen":"2027-01-09T12:30:00Z[UTC]","is_banned":true}')
+
+
+ANN = r"a b|-2|Ann|9.50|2027-01-09T12:00:00Z|\x00ff10|false"
+
+
+def filtering(node, page):
+    """any column filters by its type and default, and a scan says where it stopped"""
+    def find(column, operator, value):
+        page.type("[name=column]", column, replace=True)
+        page.choose("[name=operator]", operator)
+        page.type("[name=value]", value, replace=True)
+        page.press("Enter")
+
+    add_users(node)
+    page.go("tables", table="users/")
+    page.shows("2 rows")
+    for condition in ("credit", "lt", "100"), ("seen", "eq", "2027-01-09 12:00"), ("is_banned", "eq", "false"):
+        find(*condition)
+        shows_rows(page, ANN)
+        page.click("Clear")
+        page.shows("Bo", ".rows")
+    find("credit", "eq", "much")
+    page.shows("is not of the type decimal", ".table-main")
+    for thousand in range(2):
+        node.put_many([f"long/many-{thousand}-{number}" for number in range(1000)], text="7")
+    page.go("tables", table="long/", column="value", operator="eq", value="7")
+    page.shows("among 1,000 rows. The scan stopped there")
+
+
+def editing(node, page):
+    """a cell is edited with the checks of its type, unless the row has changed, and has a plain key everywhere"""
+    def edit(column, text):
+        selector = f"[aria-label='Edit {column}']"
+        page.shows("Edit…", selector)
+        page.run("selector => document.querySelector(selector).click()", selector)
+        page.type("[name=cell]", text, replace=True)
+        page.click("Review…")
+
+    ann = "users/a%20b#-9999999999999999998"
+    page.go("changes", prefix="users/")
+    page.click("users a b, -2")
+    edit("credit", "much")
+    page.shows("the column credit must be a number", ".review")
+    edit("is_banned", "true")
+    page.click("Write this")
+    page.says("Saved")
+    item = node.item(ann)
+    ensure(item["value"].endswith(b'"avatar":"AP8Q","is_banned":true}') and item["expires_in_ms"], item)
+    edit("name", "Anne")
+    page.shows('"Ann" → "Anne"', ".review")
+    node.put(ann, item["value"].decode().replace("true", "false"))
+    page.click("Write this")
+    page.says("the row has changed")
+    page.go("keys", prefix="users/")
+    page.shows("a b, -2", ".keys")
+    page.click("Show as a table")
+
+
+def downloading(sandbox, page):
+    page.browser.call("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(sandbox.directory))
+    page.click("Download CSV")
+    expected = [
+        '"id1","id2","name","credit","seen","avatar","is_banned"',
+        r'"a b",-2,"Ann","9.50","2027-01-09T12:00:00Z","\x00ff10",false',
+        '"c",1,"""Bo""","120","2027-01-09T12:30:00Z",,true',
+    ]
+    wait_until("the CSV", lambda: (sandbox.directory / "users.csv").read_text().splitlines() == expected)
+    sandbox.passed("a table is downloaded as CSV")
+
+
 def retry(node, page):
     """a failed job is retried with its exact payload and all of its attempts"""
     job_id, payload = "01a2d383-626c-7d41-9b2c-5d8e3f70a410", '{"2":1.10,"1":9007199254740993}'
@@ -147,7 +226,7 @@ def without_quorum(sandbox, browser):
     page.click("ann")
     page.shows("unavailable without a leader", ".history")
     page.go("keys", prefix="users/")
-    page.shows("Oslo", ".keys")
+    page.shows("ann", ".keys")
     cluster.start(1, 2)
     page.until("current data", lambda: "may be stale" not in page.text())
     browser.close_pages()
@@ -158,9 +237,10 @@ def without_quorum(sandbox, browser):
 def check(sandbox, browser):
     node = Console(sandbox, "tables")
     page = browser.open(f"{node.url}#tables")
-    for test in grid, paging, restoring, past, retry:
+    for test in grid, paging, restoring, past, retry, filtering, editing:
         test(node, page)
         sandbox.passed(test.__doc__)
+    downloading(sandbox, page)
     browser.close_pages()
     node.server.kill()
     without_quorum(sandbox, browser)
