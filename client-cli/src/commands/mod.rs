@@ -92,7 +92,7 @@ pub enum Command {
     Watch(kv::watch::Watch),
     /// Run a read-only SQLite query on the tables, the age lists and the keys
     Sql(sql::Sql),
-    /// Look up, import and export the rows of tables
+    /// Look up, change, import and export the rows of tables
     #[command(subcommand)]
     Table(table::Table),
     /// List, create and drop indexes

@@ -53,6 +53,10 @@ open_enum! {
         DecimalString,
         /// Bytes as an array of numbers, like a `Vec<u8>`.
         ByteArray,
+        /// A time as in `2030-01-31T14:00:00+01:00`.
+        OffsetDateTimeText,
+        /// A time as in `2030-01-31T14:00:00`.
+        DateTimeText,
         /// A date as an array of 2 numbers, like those of the crate time.
         DateArray,
         /// A date and a time as an array of 6 numbers.

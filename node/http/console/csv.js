@@ -1,4 +1,4 @@
-// Downloads the selected rows of a table as CSV, in the format of `hearth table export`.
+// Downloads the selected rows of a table as CSV that PostgreSQL reads.
 
 import { columnInfo, formatValue, readColumn } from './columns.js';
 import { button, span, update } from './dom.js';

@@ -10,7 +10,7 @@ import { decodeText } from './value.js';
 /** Returns text that stands for `json` again. A text field would change a CR. */
 function toText(info, json) {
   const text = formatValue(info, json);
-  return json.startsWith('"') && (text === 'null' || /^"|\r/.test(text)) ? json : text;
+  return json.startsWith('"') && /^(null|NULL)$|^"|\r/.test(text) ? json : text;
 }
 
 /** Returns the bytes of the changed row, or throws the reason why it is invalid. */
@@ -45,7 +45,7 @@ export function createCellEditor({ table, stored, name, json }, { onValid, onCan
     'div',
     { className: 'review cell-editor' },
     field(`${formatName(name)} (${info.type})`, input),
-    el('p', { className: 'muted' }, 'Text needs no quotes. null, and text in double quotes, are JSON.'),
+    el('p', { className: 'muted' }, 'Text needs no quotes. Write null for no value, and "null" for that text.'),
     problem,
     row(button('Review…', review, 'primary'), button('Cancel', onCancel)),
   );

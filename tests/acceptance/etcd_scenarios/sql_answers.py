@@ -15,7 +15,7 @@ CREATE TABLE sale (id int PRIMARY KEY, buyer int NOT NULL, price numeric(10, 2) 
   details jsonb NOT NULL, sold_at timestamptz NOT NULL, shipped_at timestamptz, day date NOT NULL, wait interval NOT NULL);
 INSERT INTO sale
 SELECT n, 1 + n % 9, price, 1 + n % 7, price * (1 + n % 7), 50 * (n % 3), 199 * n, n / 97.0, (17 * n)::money,
-  jsonb_build_object('cost', price::text, 'city', (ARRAY['Oslo', 'Bergen'])[1 + n % 2]), sold_at,
+  jsonb_build_object('cost', price::text, 'items', n % 3, 'city', (ARRAY['Oslo', 'Bergen'])[1 + n % 2]), sold_at,
   CASE WHEN n % 5 > 0 THEN sold_at + n * interval '1.25 h 0.5 s' END, (sold_at AT TIME ZONE 'UTC')::date, n * interval '1 day'
 FROM generate_series(1, 96) n, LATERAL (SELECT (ARRAY[0.99, 9.50, 19.90, 120, 1.15])[1 + n % 5] AS price,
   '2026-01-01 00:00Z'::timestamptz + n * interval '2 h' AS sold_at) AS generated;

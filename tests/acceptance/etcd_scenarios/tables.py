@@ -190,18 +190,22 @@ def corrections(shell):
     ensure("refunded_at" not in shell.rows("table", "get", "payment", "7")[0], "a null was invented")
 
     refuses("amount must be a number", "table", "set", "payment", "7", "amount=many")
-    refuses("amonut does not exist", "table", "set", "payment", "7", "amonut=1")
+    refuses("amonut is not in the row", "table", "set", "payment", "7", "amonut=1")
     overwrite = "table", "import", "payment", "--primary-key=payment_id", "--overwrite"
     row = {"payment_id": 7, "customer_id": 1, "amount": 1, "paid_at": "2026-01-01"}
     refuses("would lose its columns newer", *overwrite, stdin=json.dumps(row))
     refuses("paid_at must be a time", *overwrite, stdin=json.dumps(row | {"paid_at": 5}))
     refuses("are required", *overwrite, stdin='{"payment_id":7,"amount":1}')
+    refuses("no table has the prefix", "index", "create", "payment:by:amount")
+    refuses("Remove ::time", "index", "create", "payment/:by:customer_id::time")
     refuses("has no field custmer", "index", "create", "payment/:by:custmer")
     refuses("Write paid_at::time", "index", "create", "payment/:by:paid_at")
     ensure_equal("the row", stored.text, shell.request("GET", f"/v1/kv/{key}").text)
 
-    ensure("amount: 3.10" in shell.hearth("table", "delete", "payment", "7"), "the row is not shown")
+    [deleted] = shell.rows("table", "delete", "payment", "7")
     shell.hearth("table", "get", "payment", "7", status=3)
+    shell.hearth("kv", "revert", "payment/", "--revision", deleted["revision"], "--yes", "--save=undo")
+    ensure_equal("the restored row", stored.text, shell.request("GET", f"/v1/kv/{key}").text)
 
 
 def application_rows(shell):

@@ -4,6 +4,7 @@ use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use hearth_client::list::PAGE_KEYS_MAX;
 use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
+use hearthdb_api::tables::is_inside;
 use hearthdb_model::index::{Cast, Field, IndexDefinition};
 use serde_json::value::RawValue;
 
@@ -34,7 +35,7 @@ impl Create {
         if !self.force
             && let Ok(index) = self.name.parse()
         {
-            check_fields(client, &index).await?;
+            check_fields(client, &index, output).await?;
         }
         client.create_index(&self.name).await?;
         output.note(&format!("index {} declared. See `hearth index list`", self.name));
@@ -42,9 +43,25 @@ impl Create {
     }
 }
 
-async fn check_fields(client: &Client, index: &IndexDefinition) -> Result<(), Failure> {
+async fn check_fields(
+    client: &Client,
+    index: &IndexDefinition,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     let tables = client.tables(Consistency::Linearizable).await?;
     let Some(table) = tables.items.iter().find(|table| table.prefix == index.prefix()) else {
+        // An index may precede its rows, but a prefix without its separator would cover other keys.
+        let prefix = index.prefix();
+        let overlaps = |table: &TableSummary| {
+            is_inside(&table.prefix, prefix) || is_inside(prefix, &table.prefix)
+        };
+        if prefix.ends_with(char::is_alphanumeric) || tables.items.iter().any(overlaps) {
+            return Err(Failure::Failed(format!(
+                "index {index} was not created: no table has the prefix {prefix}. Write a whole prefix \
+                 with its separator, such as users/, or pass --force"
+            )));
+        }
+        output.note(&format!("no table has the prefix {prefix}, so the index makes it a new one"));
         return Ok(());
     };
     let first_page = RowQuery { limit: Some(PAGE_KEYS_MAX), ..RowQuery::default() };
@@ -62,18 +79,20 @@ async fn check_fields(client: &Client, index: &IndexDefinition) -> Result<(), Fa
 fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> Option<String> {
     let path = field.path;
     let mut values = Column::default();
-    let mut is_stored = false;
+    let mut stored = 0;
     for json in rows.iter().filter_map(|row| field.value(row.get().as_bytes()).ok()) {
-        is_stored = true;
+        stored += 1;
         values.observe(&Cell::from_json(serde_json::from_slice(json).ok()?).ok()?);
     }
     let is_declared = |name: &str| table.columns.iter().any(|column| column == name);
     // Without rows, the catalog can only tell whether the first name exists.
     let may_exist =
         rows.is_empty() && (table.columns.is_empty() || field.names().take(1).any(is_declared));
-    if !is_stored && !is_declared(path) && !may_exist {
+    if stored == 0 && !is_declared(path) && !may_exist {
         return Some(match table.key.iter().any(|part| part.name == path) {
-            true => format!("{path} is only a part of the key. Import the rows with --keep-key"),
+            true => format!(
+                "{path} is only a part of the key. Repeat it in the rows, as `hearth table import --keep-key` does"
+            ),
             false => format!(
                 "{} has no field {path}. Use one of its columns ({})",
                 table.name,
@@ -81,7 +100,13 @@ fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> O
             ),
         });
     }
-    let r#type = table.types.get(path).map(|info| info.r#type).unwrap_or_default();
+    let info = table.types.get(path).cloned().unwrap_or_default();
+    if stored < rows.len() && info.default.is_some_and(|json| json != "null") {
+        return Some(format!(
+            "some rows lack {path}, and an index does not see its default. Store it in every row first"
+        ));
+    }
+    let r#type = info.r#type;
     let (kind, cast) = match r#type {
         ColumnType::Time => ("times", Cast::Time),
         ColumnType::Decimal => ("decimals", Cast::Number),
@@ -96,7 +121,12 @@ fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> O
         {
             ("decimals", Cast::Number)
         }
-        _ => return None,
+        ColumnType::Integer | ColumnType::Unsigned if field.cast == Some(Cast::Number) => {
+            return None;
+        }
+        ColumnType::Text if field.cast == Some(Cast::Lower) => return None,
+        ColumnType::Unknown => return None,
+        _ => return field.cast.map(|cast| format!("{path} has the type {type}. Remove {cast}")),
     };
     let problem = format!(
         "{path} holds {kind}, whose JSON does not compare like their values. Write {path}{cast}"

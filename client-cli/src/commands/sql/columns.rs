@@ -49,6 +49,9 @@ fn affinity(column: &Column) -> &'static str {
         ColumnType::Bytes => "BLOB",
         _ if column.has_any(&[InexactNumber]) => "",
         ColumnType::Decimal | ColumnType::Float => "REAL",
+        ColumnType::Integer | ColumnType::Unsigned | ColumnType::Boolean if column.values == 0 => {
+            "INTEGER"
+        }
         _ if column.has_only(&[Boolean, Integer, WideInteger]) => "INTEGER",
         _ if column.has_only(&[Integer, Float]) => "REAL",
         _ if column.has_only(&[Blob]) => "BLOB",

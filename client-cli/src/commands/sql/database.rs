@@ -16,7 +16,7 @@ use super::columns::{Reader, definition, from_sql, quote_name, to_sql};
 use super::dialect;
 use super::functions::{self, RuntimeWarning};
 use super::tokens::Tokens;
-use super::warnings::{ColumnUse, inexact_warning};
+use super::warnings::{ColumnUse, inexact_warning, statement};
 use crate::commands::table::printer::{Layout, Printer};
 use crate::commands::table::rows::{Cell, Column, Rows};
 use crate::commands::table::snapshot::Snapshot;
@@ -98,7 +98,9 @@ fn statement_failure(script: &str, error: rusqlite::Error) -> Failure {
     let line = 1 + script.bytes().take(position).filter(|byte| *byte == b'\n').count();
     let place = if script.trim().contains('\n') { format!("line {line}: ") } else { String::new() };
     let mut sentences = dialect::hints(&Tokens::new(sql));
-    if !sentences.is_empty() || !msg.starts_with("no such column") {
+    if sentences.is_empty() && msg.starts_with("no such column") {
+        sentences.push(".schema lists the columns".to_owned());
+    } else {
         sentences.insert(0, "The dialect is SQLite's".to_owned());
     }
     sentences.insert(0, format!("{place}{msg}"));
@@ -229,7 +231,12 @@ impl Database {
         reads: &BTreeSet<(String, String)>,
         tokens: &Tokens,
     ) -> Result<Vec<String>, Failure> {
-        let read_columns = &reads.iter().map(|(_, column)| column.to_ascii_lowercase()).collect();
+        let mut read_columns =
+            BTreeSet::from_iter(reads.iter().map(|(_, column)| column.to_ascii_lowercase()));
+        for alias in tokens.aliases() {
+            read_columns.remove(alias);
+        }
+        let read_columns = &read_columns;
         let mut warnings = Vec::new();
         for (name, table) in &self.tables {
             let of_table = reads.iter().filter(|(table, _)| table == name);
@@ -238,7 +245,8 @@ impl Database {
                 warnings.extend(table.warnings.iter().cloned());
             }
             for column in table.columns.iter().filter(|column| names.contains(&&column.name)) {
-                let column_use = ColumnUse { column, rows: table.rows, tokens, read_columns };
+                let column_use =
+                    ColumnUse { table: name, column, rows: table.rows, tokens, read_columns };
                 let mut endings = column_use.warnings();
                 if let Some(mut survey) = column_use.json_survey() {
                     let query =
@@ -254,6 +262,9 @@ impl Database {
                     endings.iter().map(|it| format!("{}.{} {it}", table.name, column.name)),
                 );
             }
+        }
+        if warnings.is_empty() {
+            warnings.extend(statement::warning(tokens));
         }
         Ok(warnings)
     }

@@ -12,12 +12,12 @@ const FUNCTIONS: [(&[&str], &str); 22] = [
     (&["date_trunc"], "date(x, 'start of month'), date(x), or strftime('%Y-%m-%d %H:00', x)"),
     (
         &["extract", "date_part"],
-        "CAST(strftime('%Y', x) AS INTEGER), with %m, %d, %H or %w for other fields, or unixepoch(x)",
+        "CAST(strftime('%Y', x) AS INTEGER), with %m, %d, %H or %w for other fields, or unixepoch(x, 'subsec')",
     ),
     (&["to_char"], "strftime('%Y-%m-%d', x), or format('%.2f', x)"),
     (&["to_timestamp"], "datetime(x, 'unixepoch')"),
     (&["to_date", "make_date"], "date(x), or format('%04d-%02d-%02d', year, month, day)"),
-    (&["age"], "timediff(a, b), or julianday(a) - julianday(b) for days"),
+    (&["age"], "timediff(a, b), or unixepoch(a, 'subsec') - unixepoch(b, 'subsec') for seconds"),
     (&["greatest", "least"], "max(a, b) or min(a, b), which are NULL if either is"),
     (&["array_agg", "json_agg", "jsonb_agg"], "json_group_array(x)"),
     (&["json_build_object", "jsonb_build_object"], "json_object(…)"),
@@ -75,7 +75,7 @@ pub(super) fn hints(tokens: &Tokens) -> Vec<String> {
     };
     if is_typed_literal(&["interval"]) {
         hints.push(
-            "For INTERVAL, use datetime(x, '+1 day') or datetime(x, '-1 month', 'floor')"
+            "For INTERVAL, use datetime(x, '+1 day', 'subsec') or datetime(x, '-1 month', 'floor')"
                 .to_owned(),
         );
     }
@@ -99,6 +99,11 @@ pub(super) fn check_casts(tokens: &Tokens) -> Result<(), String> {
         else {
             continue;
         };
+        if tokens.is_at(type_name, &["numeric", "decimal"]) {
+            let error = "SQLite's CAST to numeric neither rounds, nor keeps a division from dropping its \
+                remainder. Use CAST(x AS REAL), decimal_div(a, b) or decimal_round(x, places)";
+            return Err(error.to_owned());
+        }
         if tokens.is_at(type_name, &TIME_TYPES) {
             return Err(format!(
                 "SQLite has no type {}, and its CAST would give only the first number, such as the \

@@ -55,6 +55,19 @@ pub(super) fn register(connection: &Connection, warning: &RuntimeWarning) -> Res
             Ok(to_value(result, &warning))
         })?;
     }
+    // SQLite's own rounds the float, so that 86.55, which is slightly less, becomes 86.5.
+    for arguments in [1, 2] {
+        let warning = warning.clone();
+        connection.create_scalar_function("round", arguments, flags, move |context| {
+            let places =
+                if context.len() == 2 { argument(context, 1)? } else { Some(BigDecimal::zero()) };
+            let operands = argument(context, 0)?.zip(places);
+            Ok(to_value(
+                operands.map(|(value, places)| round(value, places)).transpose()?,
+                &warning,
+            ))
+        })?;
+    }
     for (name, is_mean) in [("decimal_sum", false), ("decimal_avg", true)] {
         connection.create_window_function(
             name,
@@ -82,6 +95,9 @@ pub(super) fn register(connection: &Connection, warning: &RuntimeWarning) -> Res
 
 /// Text that is not a time follows all times.
 fn compare_instants(left: &str, right: &str, warning: &RuntimeWarning) -> Ordering {
+    if is_sortable(left) && is_sortable(right) {
+        return left.cmp(right);
+    }
     let instant = |text: &str| match text {
         "-infinity" => Some((i64::MIN, 0)),
         "infinity" => Some((i64::MAX, 0)),
@@ -98,6 +114,20 @@ fn compare_instants(left: &str, right: &str, warning: &RuntimeWarning) -> Orderi
         });
     }
     left.cmp(&right)
+}
+
+/// Recognizes [`TimeStyle::Sqlite`], which most values have, and which needs no parsing.
+fn is_sortable(text: &str) -> bool {
+    match text.as_bytes() {
+        [_, _, _, _, b'-', _, _, b'-', _, _, b' ', _, _, b':', _, _, b':', _, _, fraction @ ..] => {
+            match fraction {
+                [] => true,
+                [b'.', digits @ .., b'1'..=b'9'] => digits.iter().all(u8::is_ascii_digit),
+                _ => false,
+            }
+        }
+        _ => false,
+    }
 }
 
 /// A quotient may have no end, so it is rounded to the nearest float.
@@ -125,7 +155,8 @@ fn round(value: BigDecimal, places: BigDecimal) -> Result<BigDecimal> {
 fn argument(context: &Context<'_>, position: usize) -> Result<Option<BigDecimal>> {
     let cell = from_sql(context.get_raw(position));
     let Some(text) = cell.to_text() else { return Ok(None) };
-    let is_small = |it: &BigDecimal| it.fractional_digit_count().unsigned_abs() <= DIGITS_MAX;
+    let is_small =
+        |decimal: &BigDecimal| decimal.fractional_digit_count().unsigned_abs() <= DIGITS_MAX;
     let parsed = (text.len() as u64 <= DIGITS_MAX).then(|| text.parse().ok()).flatten();
     match parsed.filter(is_small) {
         Some(decimal) => Ok(Some(decimal)),

@@ -1,14 +1,23 @@
 //! `tests/acceptance/etcd_scenarios/tables.py` compares queries with PostgreSQL on a real cluster.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::CommandFactory;
 use hearth_client::mock_server::{MockServer, Reply, json};
+use hearth_client::tables::ColumnType;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
+use super::dialect;
+use super::tokens::Tokens;
+use super::warnings::{ColumnUse, statement};
 use crate::commands::Cli;
+use crate::commands::table::rows::Rows;
 use crate::commands::tests::{Transcript, run_parsed};
 use crate::usage::parse;
 
@@ -114,6 +123,30 @@ async fn a_saved_file_has_the_tables_that_were_read_before_the_snapshot_moved() 
     let script = "SELECT count(*) FROM t; SELECT count(*) FROM ages";
     let output = sql(&["--save", file.to_str().unwrap(), script], replies).await;
     assert!(output.contains("2 tables of revision 9 saved"), "{output}");
+}
+
+/// The search gets only statements that SQLite has accepted, but must not depend on that.
+#[test]
+fn no_sequence_of_tokens_makes_the_search_panic() {
+    let words = "( ) ( ) , . * - + / || ->> = < not in between and as cast sum date strftime order by range \
+        select from case end over collate c 1.5 '2030-01-31' '5'";
+    let words = Vec::from_iter(words.split(' '));
+    let mut rng = StdRng::seed_from_u64(1);
+    for _ in 0..5000 {
+        let sql =
+            Vec::from_iter((0..rng.random_range(1..12)).map(|_| *words.choose(&mut rng).unwrap()))
+                .join(" ");
+        let tokens = &Tokens::new(&sql);
+        statement::warning(tokens);
+        dialect::hints(tokens);
+        drop(dialect::check_casts(tokens));
+        for r#type in [ColumnType::Integer, ColumnType::Decimal, ColumnType::Time] {
+            let rows = Rows::new([("c", r#type)]);
+            let column = rows.visible_columns().next().unwrap();
+            ColumnUse { table: "t", rows: 1, column, tokens, read_columns: &BTreeSet::new() }
+                .warnings();
+        }
+    }
 }
 
 #[tokio::test]

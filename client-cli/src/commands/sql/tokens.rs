@@ -45,6 +45,10 @@ const KEYWORDS: [&str; 35] = [
 ];
 /// Likewise, but these end an operand.
 const VALUE_KEYWORDS: [&str; 4] = ["null", "true", "false", "end"];
+const LONG_SYMBOLS: [&str; 9] = ["->>", "->", "::", "||", "<=", ">=", "<>", "!=", "=="];
+const COMPARISONS: [&str; 8] = ["<", "<=", ">", ">=", "=", "==", "<>", "!="];
+/// The operators that bind more tightly than a comparison.
+const OPERATORS: [&str; 8] = ["+", "-", "*", "/", "%", "||", "->", "->>"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -188,20 +192,86 @@ impl Tokens {
         names
     }
 
-    /// Returns the other side of the comparison in which this string is an operand, a bound or an item.
-    pub(super) fn compared_with(&self, string: usize) -> Option<Span> {
-        const SIGNS: [&str; 4] = ["<", ">", "=", "!"];
-        if self.is_at(string + 1, &SIGNS) {
-            let last_sign = (string + 1..).take_while(|it| self.is_at(*it, &SIGNS)).last()?;
-            return Some(self.operand_after(last_sign));
+    /// Returns both sides of each comparison, in both orders. A bound of `BETWEEN` and an item of `IN` are
+    /// each one side.
+    pub(super) fn comparisons(&self) -> Vec<[Span; 2]> {
+        let mut pairs = Vec::new();
+        for operator in self.positions_of(&[&COMPARISONS[..], &["between", "in"]].concat()) {
+            let is_negated = self.is_at(operator.wrapping_sub(1), &["not"]);
+            let first = operator - usize::from(is_negated);
+            if !self.follows_operand(first) {
+                continue;
+            }
+            let is_list = self.is_at(operator, &["in"]) && !self.is_at(operator + 2, &["select"]);
+            let mut before = operator + usize::from(is_list);
+            let separators: &[&str] = match is_list {
+                true => &[","],
+                false if self.is_at(operator, &["between"]) => &["and"],
+                false => &[],
+            };
+            let left = self.expression_before(first);
+            for _ in 0..if is_list { self.list.len() } else { 2 } {
+                let right = self.expression_after(before);
+                before = right.end;
+                pairs.extend([[left.clone(), right.clone()], [right, left.clone()]]);
+                if !self.is_at(before, separators) {
+                    break;
+                }
+            }
         }
-        let is_in_list =
-            |it: usize| self.list[it].kind == Kind::String || self.is_at(it, &[",", "(", "and"]);
-        let operator = (0..string).rev().find(|it| !is_in_list(*it))?;
-        let is_operator =
-            |it: usize| self.is_at(it, &SIGNS) || self.is_at(it, &["between", "in", "not"]);
-        let first = (1..=operator).rev().take_while(|it| is_operator(*it)).last()?;
-        Some(self.operand_before(first))
+        pairs
+    }
+
+    /// Returns the text of the string that is all of `span`.
+    pub(super) fn as_string(&self, span: &Span) -> Option<&str> {
+        let [token] = &self.list[span.clone()] else { return None };
+        (token.kind == Kind::String).then_some(&token.text)
+    }
+
+    /// Returns the name that is all of `span`, without its table.
+    pub(super) fn as_name(&self, span: &Span) -> Option<&str> {
+        let tokens = &self.list[span.clone()];
+        let is_name = tokens.iter().all(|token| token.is_identifier() || token.is_any(&["."]));
+        tokens.last().filter(|_| is_name).map(|token| token.text.as_str())
+    }
+
+    pub(super) fn has_string(&self, span: Span, text: &str) -> bool {
+        self.list[span].iter().any(|token| token.kind == Kind::String && token.text == text)
+    }
+
+    /// Returns the position after the call of the function at `name`.
+    pub(super) fn end_of_call(&self, name: usize) -> usize {
+        self.partners.get(name + 1).map_or(name, |last| last + 1)
+    }
+
+    /// Returns the names that follow `AS`.
+    pub(super) fn aliases(&self) -> impl Iterator<Item = &String> {
+        // `t.price AS price` renames nothing.
+        let renames = |position: &usize| {
+            let [before, after] = [position.wrapping_sub(1), position + 1]
+                .map(|neighbour| self.list.get(neighbour).map(|token| &token.text));
+            before != after
+        };
+        self.positions_of(&["as"])
+            .filter(renames)
+            .filter_map(|position| Some(&self.list.get(position + 1)?.text))
+    }
+
+    /// Returns the operands and operators before a comparison.
+    fn expression_before(&self, comparison: usize) -> Span {
+        let mut start = self.operand_before(comparison).start;
+        while start > 0 && self.is_at(start - 1, &OPERATORS) && self.follows_operand(start - 1) {
+            start = self.operand_before(start - 1).start;
+        }
+        start..comparison
+    }
+
+    fn expression_after(&self, comparison: usize) -> Span {
+        let Span { start, mut end } = self.operand_after(comparison);
+        while self.is_at(end, &OPERATORS) {
+            end = self.operand_after(end).end;
+        }
+        start..end
     }
 
     fn follows_operand(&self, position: usize) -> bool {
@@ -214,7 +284,7 @@ impl Tokens {
 
     fn operand_before(&self, operator: usize) -> Span {
         let last = operator - 1;
-        let mut start = self.partners[last];
+        let mut start = self.partners[last].min(last);
         if start < last
             && start > 0
             && self.list[start - 1].kind == Kind::Word
@@ -222,12 +292,15 @@ impl Tokens {
         {
             start -= 1;
         }
+        while start >= 2 && self.is_at(start - 1, &["."]) {
+            start -= 2;
+        }
         // The beginning of such an expression is further away.
         if self.is_at(start, &["end", "over", "filter"]) { 0..operator } else { start..operator }
     }
 
     fn operand_after(&self, operator: usize) -> Span {
-        let start = operator + 1;
+        let start = self.list.len().min(operator + 1);
         let mut last = start;
         while self.is_at(last, &["-", "+", "."]) || self.is_at(last + 1, &["."]) {
             last += 1;
@@ -263,7 +336,7 @@ fn next_token(rest: &mut &str) -> Option<Token> {
         }
         _ if is_word_part(first) => (Kind::Word, length_while(is_word_part)),
         _ => {
-            let long_symbol = ["->>", "->", "::"].into_iter().find(|it| rest.starts_with(it));
+            let long_symbol = LONG_SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol));
             (Kind::Symbol, long_symbol.map_or(first.len_utf8(), str::len))
         }
     };

@@ -27,7 +27,7 @@ const SHOWN_CHARS_MAX: usize = 200;
     after_help = "Examples:\n  \
         hearth table set users 148 balance=5 name='Ann Lee' bio=null\n  \
         hearth table set order_lines 148 2 tags='[\"gift\"]' shipped_at=2030-01-31T14:00:00Z\n\n\
-        Text needs no quotes, except that null and text in double quotes are JSON. Bytes are Base64, \
+        Text needs no quotes. Write null for no value, and '\"null\"' for that text. Bytes are Base64, \
         or as in \\x00ff. The other columns and the TTL stay as they are. Nothing is written if a value \
         has the wrong type, a required column is missing, or the application cannot read the row.\n\n\
         Exits with code 3 if there is no such row. With -o json: {\"key\",\"revision\",\"changes\"}, \

@@ -136,7 +136,7 @@ fn check_key_length(table: &TableSummary, values: &[String]) -> Result<(), Failu
     }
     let names = Vec::from_iter(table.key.iter().map(|column| column.name.as_str()));
     Err(Failure::Failed(format!(
-        "the key of {} is ({}), not {}. Pass one for each part, or use `hearth table list`",
+        "the key of {} is ({}), but the command has {}. Pass one for each part, or use `hearth table list`",
         table.name,
         names.join(", "),
         format_count(values.len() as u64, "value")

@@ -193,6 +193,8 @@ pub(crate) enum ValueType {
     Text,
     /// In a column of times, one that is infinite, or not in the years 1 to 9999.
     DistantTime,
+    /// In a column of times, one with a fraction of a second.
+    FractionalTime,
     /// A timestamp of the crate time.
     TimeArray,
     Nested,
@@ -311,7 +313,8 @@ impl Column {
 fn classify_time(text: &str) -> ValueType {
     const YEARS_1_TO_9999: std::ops::Range<i64> = -62_135_596_800..253_402_300_800;
     match Timestamp::parse(text).and_then(Timestamp::to_unix) {
-        Some((seconds, _)) if YEARS_1_TO_9999.contains(&seconds) => ValueType::TimeText,
+        Some((seconds, 0)) if YEARS_1_TO_9999.contains(&seconds) => ValueType::TimeText,
+        Some((seconds, _)) if YEARS_1_TO_9999.contains(&seconds) => ValueType::FractionalTime,
         _ => ValueType::DistantTime,
     }
 }

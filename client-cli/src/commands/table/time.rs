@@ -20,6 +20,7 @@ pub(crate) fn format_utc(text: &str, style: TimeStyle) -> Option<String> {
     let time = DateTime::from_timestamp(seconds, nanoseconds)?;
     let (is_common_era, year) = time.year_ce();
     let mut formatted = format!("{year:04}-{:02}-{:02}", time.month(), time.day());
+    // As an array, a date has two numbers.
     let is_date = !text.contains(':') && text.matches(',').count() <= 1;
     if !is_date {
         let (separator, zone) = if style == TimeStyle::Rfc3339 { ('T', "Z") } else { (' ', "") };

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use crate::app::App;
 use crate::schema::Step;
 use crate::schema::backfill::BackfillDeclaration;
-use crate::schema::catalog::Statement;
+use crate::schema::catalog::Annotation;
 
 impl App {
     /// Declares a table. [`App::index`] and [`App::backfill`] do that too.
@@ -72,8 +72,8 @@ impl App {
         columns: impl IntoIterator<Item = Column>,
     ) -> Self {
         let table = table.into();
-        let statements = columns.into_iter().map(|it| (table.to_string(), Statement::Column(it)));
-        self.schema.statements.extend(statements);
+        let annotations = columns.into_iter().map(|it| (table.to_string(), Annotation::Column(it)));
+        self.schema.annotations.extend(annotations);
         self.table(table)
     }
 
@@ -88,7 +88,7 @@ impl App {
     ) -> Self {
         let table = table.into();
         let names = names.into_iter().map(str::to_owned).collect();
-        self.schema.statements.push((table.to_string(), Statement::KeyNames(names)));
+        self.schema.annotations.push((table.to_string(), Annotation::KeyNames(names)));
         self.table(table)
     }
 

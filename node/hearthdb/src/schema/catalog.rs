@@ -9,15 +9,15 @@ use hearthdb_store::{Code, Column, Result, Table, Transaction};
 const CATALOG: Table<TableInfo> = Table::new(CATALOG_PREFIX);
 
 /// A fact about a table that its Rust types do not reveal.
-pub(crate) enum Statement {
+pub(crate) enum Annotation {
     KeyNames(Vec<String>),
     Column(Column),
 }
 
-/// Returns the entry of each prefix. Fails if a statement contradicts the types of its table.
+/// Returns the entry of each prefix. Fails if an annotation contradicts the types of its table.
 pub(super) fn entries(
     tables: &[TableDeclaration],
-    statements: &[(String, Statement)],
+    annotations: &[(String, Annotation)],
 ) -> Result<BTreeMap<String, TableInfo>, String> {
     let mut entries = BTreeMap::<String, TableInfo>::new();
     for table in tables {
@@ -28,27 +28,27 @@ pub(super) fn entries(
         }
     }
     for (prefix, info) in &mut entries {
-        let of_table = statements.iter().filter(|(other, _)| other == prefix);
-        apply(info, of_table.map(|(_, statement)| statement).collect())
+        let of_table = annotations.iter().filter(|(other, _)| other == prefix);
+        apply(info, of_table.map(|(_, annotation)| annotation).collect())
             .map_err(|reason| format!("in the table {prefix:?}, {reason}"))?;
     }
     Ok(entries)
 }
 
-fn apply(info: &mut TableInfo, mut statements: Vec<&Statement>) -> Result<(), String> {
+fn apply(info: &mut TableInfo, mut annotations: Vec<&Annotation>) -> Result<(), String> {
     let has_all_columns = !info.types.is_empty();
     // A column may be a part of the key, whose names must then be known.
-    statements.sort_by_key(|statement| matches!(statement, Statement::Column(_)));
-    for statement in statements {
-        match statement {
-            Statement::Column(column) => column.apply(info, has_all_columns)?,
-            Statement::KeyNames(names) => {
+    annotations.sort_by_key(|annotation| matches!(annotation, Annotation::Column(_)));
+    for annotation in annotations {
+        match annotation {
+            Annotation::Column(column) => column.apply(info, has_all_columns)?,
+            Annotation::KeyNames(names) => {
                 let parts = info.key.len();
                 let distinct = BTreeSet::from_iter(names.iter().filter(|name| !name.is_empty()));
                 if names.len() != parts || distinct.len() != parts {
                     return Err(format!(
-                        "key_columns has {names:?}. Give a different name to each of the {parts} \
-                         parts of the key"
+                        "key_columns has {names:?}, but the key needs {parts}. Give each part a \
+                         different name"
                     ));
                 }
                 info.key_columns.clone_from(names);

@@ -31,7 +31,7 @@ use hearthdb_store::schema::{Backfill, TableDeclaration};
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::schema::backfill::{BackfillDeclaration, BackfillTask};
-use crate::schema::catalog::Statement;
+use crate::schema::catalog::Annotation;
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::indexes::Builds;
 use crate::schema::release::Release;
@@ -44,7 +44,7 @@ const TABLES_MAX: usize = 400;
 pub(crate) struct Schema {
     pub(crate) tables: Vec<TableDeclaration>,
     /// Each has the prefix of its table.
-    pub(crate) statements: Vec<(String, Statement)>,
+    pub(crate) annotations: Vec<(String, Annotation)>,
     pub(crate) steps: Vec<Step>,
     /// The number of steps that have been started.
     started_steps: usize,
@@ -89,7 +89,7 @@ impl Schema {
             }
         }
         check_prefixes(&self.tables).map_err(refusal)?;
-        catalog::entries(&self.tables, &self.statements).map(drop).map_err(refusal)
+        catalog::entries(&self.tables, &self.annotations).map(drop).map_err(refusal)
     }
 
     /// Registers the new indexes with `node` at once. The result waits until they are ready and the new

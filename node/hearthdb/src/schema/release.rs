@@ -92,7 +92,7 @@ impl Release {
         }
         let hash = format!("{:016x}", hasher.finish());
         // The schema has been validated.
-        let tables = catalog::entries(&schema.tables, &schema.statements).unwrap_or_default();
+        let tables = catalog::entries(&schema.tables, &schema.annotations).unwrap_or_default();
         Self { record: ReleaseRecord { version: guard.version.to_owned(), hash }, tables, guard }
     }
 

@@ -47,10 +47,43 @@ pub fn to_notation<'a>(column: &ColumnInfo, json: &'a str) -> Result<Cow<'a, str
         (ColumnType::Decimal, Some(Notation::DecimalString)) => {
             is_number(json).then(|| json!(json))
         }
+        (
+            ColumnType::Time,
+            Some(notation @ (Notation::OffsetDateTimeText | Notation::DateTimeText)),
+        ) => to_time_text(notation, &to_text(json)),
         (ColumnType::Time, Some(notation)) => to_time_array(notation, json),
         _ => None,
     };
     Ok(converted.map_or(json.into(), |value| value.to_string().into()))
+}
+
+/// Returns `None` if the text already has the notation, or that cannot hold the value.
+fn to_time_text(notation: Notation, text: &str) -> Option<serde_json::Value> {
+    let timestamp = Timestamp::parse(text)?;
+    let [year @ 1..=9999, _, hour, minute, second, nanosecond, ref offset @ ..] =
+        timestamp.to_array()[..]
+    else {
+        return None;
+    };
+    let (month, day) = timestamp.month_and_day()?;
+    let fraction = format!(".{nanosecond:09}");
+    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
+    let whole = format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}");
+    let zone = match (notation, offset) {
+        (Notation::DateTimeText, [0, 0, 0]) => String::new(),
+        (Notation::OffsetDateTimeText, [0, 0, 0]) => "Z".to_owned(),
+        (Notation::OffsetDateTimeText, &[hours, minutes, 0]) => {
+            let sign = if hours < 0 || minutes < 0 { '-' } else { '+' };
+            format!("{sign}{:02}:{:02}", hours.abs(), minutes.abs())
+        }
+        _ => return None,
+    };
+    let suffix = text
+        .strip_prefix(&whole)
+        .map(|rest| rest.trim_start_matches(|it: char| it == '.' || it.is_ascii_digit()));
+    let has_notation =
+        suffix.is_some_and(|suffix| suffix == zone || (zone == "Z" && suffix == "+00:00"));
+    (!has_notation).then(|| json!(format!("{whole}{fraction}{zone}")))
 }
 
 /// Returns `None` if the notation cannot hold the value. The application then refuses it.
@@ -72,6 +105,7 @@ pub(super) fn check(column: &ColumnInfo, json: &str) -> Result<(), String> {
         return Ok(());
     }
     let expected = match column.r#type {
+        _ if json == "null" => return Err("cannot be null. Give it a value".to_owned()),
         ColumnType::Integer => "an integer",
         ColumnType::Unsigned => "an integer of at least 0",
         ColumnType::Float | ColumnType::Decimal => "a number",
@@ -94,12 +128,23 @@ pub(super) fn from_text(
 ) -> Result<String, String> {
     let is_json = text.trim() == text && serde_json::from_str::<IgnoredAny>(text).is_ok();
     let stored = stored.filter(|json| *json != "null");
+    // The tools print null so.
+    if text == "NULL" {
+        return Err(
+            r#"cannot be NULL. Write null for no value, or "NULL" with its quotes for text"#
+                .to_owned(),
+        );
+    }
     let is_string = match column.r#type {
         _ if is_json && (text == "null" || text.starts_with('"')) => false,
         ColumnType::Text => true,
         ColumnType::Time | ColumnType::Bytes => !(is_json && text.starts_with('[')),
-        // Without a type, the stored value is the only guide.
-        ColumnType::Unknown if stored.is_some_and(|json| json.starts_with('"')) => true,
+        // The stored value shows the notation.
+        ColumnType::Unknown | ColumnType::Decimal
+            if stored.is_some_and(|json| json.starts_with('"')) =>
+        {
+            true
+        }
         ColumnType::Unknown if !is_json && let Some(json) = stored => {
             let (json, text) = (abbreviate(json), abbreviate(text));
             return Err(format!(

@@ -5,9 +5,11 @@
 //! then decodes to the default of that field. Whatever stays in doubt is unknown.
 
 use std::collections::BTreeMap;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation, VALUE_COLUMN};
 use hearthdb_api::tables::TableInfo;
+use hearthdb_model::index::Timestamp;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -20,6 +22,11 @@ use crate::value::round_trip;
 pub(super) const DEFAULT_BYTES_MAX: usize = 1024;
 /// Maximum number of names in the path of a sample, which ends the search in a recursive type.
 const DEPTH_MAX: usize = 5;
+
+/// Two years, which includes a default such as an expiry in one.
+const NEAR_NOW_SECONDS: u64 = 2 * 366 * 86_400;
+/// Maximum number of members that are added to the sample of an enum.
+const MEMBERS_MAX: usize = 32;
 
 /// Only a type that holds any text or an ID accepts this.
 const TEXT: &str = r#""00000000-0000-0000-0000-000000000000""#;
@@ -36,8 +43,9 @@ const TIMES: [&str; 6] = [
 /// The values that `skip_serializing_if` usually omits, and another one for each of their types.
 const SIMPLE_VALUES: [&str; 9] = ["null", "false", "true", "0", "1", "[]", "{}", r#""""#, TEXT];
 /// Strings for the types that validate theirs.
-const VALIDATED_TEXTS: [&str; 5] = [
+const VALIDATED_TEXTS: [&str; 6] = [
     DECIMAL_TEXT,
+    r#""a""#,
     r#""a@example.com""#,
     r#""https://example.com""#,
     r#""0.0.0.0""#,
@@ -64,7 +72,7 @@ pub(super) fn describe<T: Serialize + DeserializeOwned>() -> TableInfo {
     let mut sample_row = BTreeMap::new();
     for &name in names {
         let sample = sample::<T>(&[name]);
-        match sample.as_ref().and_then(|json| decode_at::<T>(&[name], json)) {
+        match sample.as_ref().and_then(|json| decode_at::<T>(&[name], json).ok()) {
             Some(own_name) if own_name != name => aliases.push((own_name, name)),
             _ => {
                 info.columns.push(name.to_owned());
@@ -102,27 +110,56 @@ fn member_names<T: DeserializeOwned>(path: &[&str]) -> &'static [&'static str] {
 
 /// Decodes a row that has `json` at `path`, and then that field again. If `T` accepts the value, it
 /// fails at the duplicate, before it can miss another field. Returns the name in that error, which is
-/// the field's own.
-fn decode_at<T: DeserializeOwned>(path: &[&str], json: &str) -> Option<String> {
-    let Some(last) = path.last() else {
-        return serde_json::from_str::<T>(json).ok().map(|_| String::new());
+/// the field's own, or else the error for the value.
+fn decode_at<T: DeserializeOwned>(path: &[&str], json: &str) -> Result<String, String> {
+    let decode = |row: &str| {
+        serde_json::from_str::<T>(row).map(|_| String::new()).map_err(|error| error.to_string())
     };
+    let Some(last) = path.last() else { return decode(json) };
     let opening = String::from_iter(path.iter().map(|name| format!("{{{}:", json!(name))));
     let row = format!("{opening}{json},{}:null", json!(last));
-    let error = serde_json::from_str::<T>(&row).err()?.to_string();
-    let (name, _) = error.strip_prefix("duplicate field `")?.rsplit_once('`')?;
+    decode(&row).or_else(|error| name_after(&error, "duplicate field `").ok_or(error))
+}
+
+/// Returns the name that follows `text` in one of serde's errors.
+fn name_after(error: &str, text: &str) -> Option<String> {
+    let (name, _) = error.split_once(text)?.1.split_once('`')?;
     Some(name.to_owned())
 }
 
 fn accepts<T: DeserializeOwned>(path: &[&str], json: &str) -> bool {
-    decode_at::<T>(path, json).is_some()
+    decode_at::<T>(path, json).is_ok()
+}
+
+fn fixed_samples() -> impl Iterator<Item = String> {
+    SIMPLE_VALUES.into_iter().chain(TIMES).chain(VALIDATED_TEXTS).map(str::to_owned)
+}
+
+/// Builds an object that the probe cannot see into, such as a tagged enum, from the errors of `decode`.
+fn complete_object(decode: impl Fn(&str) -> Result<String, String>) -> Option<String> {
+    let mut members = BTreeMap::<String, String>::new();
+    for _ in 0..MEMBERS_MAX {
+        let object = to_object(&members);
+        let Err(error) = decode(&object) else { return Some(object) };
+        let name = name_after(&error, "missing field `")?;
+        let error_with =
+            |json: &String| decode(&to_object(members.iter().chain([(&name, json)]))).err();
+        // The error for an unknown variant lists the known ones.
+        let variants = error_with(&TEXT.to_owned())
+            .and_then(|error| name_after(error.split_once(", expected")?.1, "`"));
+        let mut candidates =
+            variants.map(|variant| json!(variant).to_string()).into_iter().chain(fixed_samples());
+        let json = candidates
+            .find(|json| error_with(json).is_none_or(|error| error.starts_with("missing field")))?;
+        members.insert(name, json);
+    }
+    None
 }
 
 /// Returns a value that `T` accepts at `path`.
 fn sample<T: DeserializeOwned>(path: &[&str]) -> Option<String> {
-    let mut fixed = SIMPLE_VALUES.iter().chain(&TIMES).chain(&VALIDATED_TEXTS);
-    if let Some(json) = fixed.find(|json| accepts::<T>(path, json)) {
-        return Some((*json).to_owned());
+    if let Some(json) = fixed_samples().find(|json| accepts::<T>(path, json)) {
+        return Some(json);
     }
     let candidates = match probe::<T>(path).kind {
         Kind::Tuple(parts) => {
@@ -139,11 +176,21 @@ fn sample<T: DeserializeOwned>(path: &[&str]) -> Option<String> {
             let fields = field_names::<T>(path).iter().filter_map(|name| {
                 let path = [path, &[name]].concat();
                 let json = sample::<T>(&path)?;
-                Some((decode_at::<T>(&path, &json)?, json))
+                Some((decode_at::<T>(&path, &json).ok()?, json))
             });
             vec![to_object(&BTreeMap::from_iter(fields))]
         }
-        _ => member_names::<T>(path).iter().map(|variant| json!(variant).to_string()).collect(),
+        Kind::Scalar(STRING) => {
+            let mut candidates = Vec::new();
+            for variant in member_names::<T>(path) {
+                let with_data = |json: &str| to_object([(variant, json)]);
+                let fields = complete_object(|json| decode_at::<T>(path, &with_data(json)));
+                candidates.push(json!(variant).to_string());
+                candidates.extend(fixed_samples().chain(fields).map(|json| with_data(&json)));
+            }
+            candidates
+        }
+        _ => Vec::from_iter(complete_object(|json| decode_at::<T>(path, json))),
     };
     candidates.into_iter().find(|json| accepts::<T>(path, json))
 }
@@ -182,7 +229,16 @@ fn describe_value<T: DeserializeOwned>(path: &[&str]) -> ColumnInfo {
             if is_text { ColumnType::Text } else { ColumnType::Unknown }
         }
         Kind::Scalar(STRING) if accepts(TEXT) => ColumnType::Text,
-        _ if is_time_text => ColumnType::Time,
+        _ if is_time_text => {
+            // A date, and a time with a zone, have no notation that any time could be converted to.
+            let is_timestamp = matches!(shape.kind, Kind::Timestamp);
+            if is_timestamp && accepts(TIMES[0]) {
+                notation = Some(Notation::OffsetDateTimeText);
+            } else if is_timestamp && accepts(TIMES[1]) {
+                notation = Some(Notation::DateTimeText);
+            }
+            ColumnType::Time
+        }
         Kind::Timestamp => {
             notation = TIME_ARRAYS.into_iter().find(|(json, _)| accepts(json)).map(|(_, it)| it);
             if notation.is_some() { ColumnType::Time } else { ColumnType::Unknown }
@@ -200,6 +256,20 @@ fn is_byte_array(type_name: &str) -> bool {
     buffers.contains(&type_name)
         || type_name.starts_with("[u8; ")
         || type_name.starts_with("serde_bytes::")
+}
+
+/// Returns whether a default may come from the clock. Such a date or number of seconds is the same twice.
+fn is_near_now(json: &str) -> bool {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let as_time = Timestamp::parse(json.trim_matches('"'))
+        .and_then(Timestamp::to_unix)
+        .map(|(seconds, _)| seconds);
+    let as_integer = json.parse::<i64>().ok();
+    let readings = [as_time, as_integer, as_integer.map(|milliseconds| milliseconds / 1000)];
+    readings
+        .into_iter()
+        .flatten()
+        .any(|seconds| seconds.unsigned_abs().abs_diff(now) <= NEAR_NOW_SECONDS)
 }
 
 /// Decodes the valid `sample_row` without the column `name`, to learn what such a row means.
@@ -221,7 +291,8 @@ fn find_default<T: Serialize + DeserializeOwned>(
         None => column.is_required = true,
         // A default such as the current time differs the second time.
         Some(Some(json)) => {
-            let is_constant = rewrite(None).flatten().as_ref() == Some(&json);
+            let is_constant =
+                rewrite(None).flatten().as_ref() == Some(&json) && !is_near_now(&json);
             column.default = (is_constant && json.len() <= DEFAULT_BYTES_MAX).then_some(json);
         }
         // `skip_serializing_if` omits the default, and a put refuses to omit any other value.

@@ -126,12 +126,16 @@ pub fn set_columns(
                 "is a part of the key. Import a new row, and delete this one",
             ));
         }
-        let may_add = is_object(row) && (is_declared || table.columns.is_empty());
+        let may_add =
+            is_object(row) && (is_declared || (table.columns.is_empty() && !table.has_application));
         if stored.is_none() && !may_add {
             let mut names = Vec::from_iter(fields.0.iter().map(|(name, _)| &**name));
             let declared = table.columns.iter().map(String::as_str);
             names.extend(declared.filter(|name| fields.get(name).is_none() && is_object(row)));
-            let remedy = format!("does not exist. Use one of: {}", abbreviate(&names.join(", ")));
+            let remedy = format!(
+                "is not in the row or the catalog. Use one of: {}",
+                abbreviate(&names.join(", "))
+            );
             return Err(column_error(name, &remedy));
         }
         let json = from_text(info, stored, text).map_err(|reason| column_error(name, &reason))?;

@@ -3,7 +3,7 @@
 use std::any::type_name;
 use std::panic::catch_unwind;
 
-use hearthdb_api::columns::ColumnType;
+use hearthdb_api::columns::{ColumnType, Notation};
 use hearthdb_api::tables::TableInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -41,7 +41,7 @@ impl Column {
     /// Adds this statement to the catalog entry of its table.
     ///
     /// # Errors
-    /// Fails if the table is known to lack the column, or the default is invalid.
+    /// Fails if the table is known to lack the column, or cannot store this type, or the default is invalid.
     #[doc(hidden)]
     pub fn apply(&self, info: &mut TableInfo, has_all_columns: bool) -> Result<(), String> {
         let name = self.name;
@@ -61,8 +61,24 @@ impl Column {
         }
         let column = info.types.entry(name.to_owned()).or_default();
         if column.r#type != self.r#type {
+            // The Rust type still decides between a string, a number and a boolean.
+            let samples: &[&str] = match column.r#type {
+                ColumnType::Text => &[r#""1""#, r#""AA==""#, r#""2000-01-01""#],
+                ColumnType::Integer | ColumnType::Unsigned | ColumnType::Float => &["1"],
+                ColumnType::Boolean => &["true"],
+                _ => &["null"],
+            };
+            if !samples.iter().any(|json| has_type(self.r#type, json)) {
+                let reason = format!(
+                    "is stored as {}, so it cannot be {}. State another type",
+                    column.r#type, self.r#type
+                );
+                return Err(column_error(name, &reason));
+            }
+            let is_in_string =
+                (column.r#type, self.r#type) == (ColumnType::Text, ColumnType::Decimal);
+            column.notation = is_in_string.then_some(Notation::DecimalString);
             column.r#type = self.r#type;
-            column.notation = None;
         }
         let reason = match &self.default {
             None => return Ok(()),
@@ -136,16 +152,17 @@ impl TableDeclaration {
         let reason = abbreviate(message.rsplit_once(" at line ").map_or(&message, |(it, _)| it));
         let earlier_lines = row.split_inclusive('\n').take(error.line().saturating_sub(1));
         let offset = earlier_lines.map(str::len).sum::<usize>() + error.column();
-        // The error is in the last value that begins before it, unless it is at the end of an object.
         let fields = Fields::parse(row).map(|fields| fields.0).unwrap_or_default();
-        let start = |json: &str| json.as_ptr().addr() - row.as_ptr().addr();
-        let field = fields.iter().rfind(|(_, json)| start(json.get()) <= offset);
-        Err(match field {
-            Some((name, _)) if offset < row.trim_end().len() => column_error(
+        let has_error = |json: &str| {
+            let start = json.as_ptr().addr() - row.as_ptr().addr();
+            (start..=start + json.len()).contains(&offset)
+        };
+        Err(match fields.iter().find(|(_, json)| has_error(json.get())) {
+            Some((name, _)) => column_error(
                 name,
                 &format!("has a value that the application cannot read: {reason}"),
             ),
-            _ => format!("the application cannot read the row: {reason}"),
+            None => format!("the application cannot read the row: {reason}"),
         })
     }
 }

@@ -34,9 +34,25 @@ struct Address {
     previous: Option<Box<Address>>,
 }
 
+#[derive(Serialize, Deserialize)]
+enum Shape {
+    Circle { radius: f64 },
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "kind")]
+enum Event {
+    Paid { cents: u8, plan: Plan },
+    Closed,
+}
+
 fn next_number() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+fn today() -> chrono::NaiveDate {
+    chrono::Utc::now().date_naive()
 }
 
 fn ten() -> u8 {
@@ -82,6 +98,11 @@ struct Everything {
     seats: u8,
     #[serde(default = "next_number")]
     number: u64,
+    #[serde(default = "today")]
+    today: chrono::NaiveDate,
+    initial: char,
+    shape: Shape,
+    event: Event,
 }
 
 fn info<T: Serialize + DeserializeOwned, K: Name>() -> TableInfo {
@@ -111,26 +132,30 @@ fn the_types_and_defaults_follow_from_the_rust_type() {
         "author: text required",
         "avatar: bytes required",
         "bio: text or null default null",
-        "byChrono: time required",
-        "byJiff: time required",
+        "byChrono: time as offset_date_time_text required",
+        "byJiff: time as offset_date_time_text required",
         "byTime: time as offset_date_time_array required",
         "cents: integer required",
         "day: time required",
         "email: text required alias mail",
+        "event: unknown required",
         "extra: json or null required",
         "hash: bytes as byte_array required",
         "host: unknown required",
+        "initial: unknown required",
         "isBanned: boolean default false",
-        "naive: time required",
+        "naive: time as date_time_text required",
         "number: unsigned",
         "payment: unknown required",
         r#"plan: text default "Free""#,
         "price: decimal as decimal_string required",
-        "rfc3339: time or null required",
+        "rfc3339: time as offset_date_time_text or null required",
         "score: float required",
         "seats: unsigned default 10",
         "seconds: integer required",
+        "shape: unknown required",
         "tags: json default []",
+        "today: time",
         "token: bytes as byte_array required",
         "unwritten: boolean",
     ];
@@ -163,17 +188,17 @@ fn a_row_that_is_no_object_is_one_column_and_a_map_has_no_types() {
 #[test]
 fn without_a_sample_row_no_default_is_claimed() {
     #[derive(Serialize, Deserialize)]
-    #[serde(tag = "kind")]
-    enum Tagged {
+    #[serde(untagged)]
+    enum Untagged {
         Only { number: u8 },
     }
     #[derive(Serialize, Deserialize)]
     struct Row {
-        tagged: Tagged,
+        untagged: Untagged,
         #[serde(default)]
         is_banned: bool,
     }
-    assert_eq!(describe::<Row>(), ["is_banned: boolean", "tagged: unknown"]);
+    assert_eq!(describe::<Row>(), ["is_banned: boolean", "untagged: unknown"]);
 }
 
 #[test]
@@ -235,6 +260,8 @@ fn a_change_is_converted_and_checked_and_keeps_the_other_columns() {
         ("joined=2027-01-09 12:00+01:00", r#""joined":[2027,9,12,0,0,0,1,0,0]"#),
         (r"avatar=\x00ff10", r#""avatar":"AP8Q""#),
         ("token=AP8Q", r#""token":[0,255,16]"#),
+        ("seen=2028-03-01 10:00-00:30", r#""seen":"2028-03-01T10:00:00-00:30""#),
+        ("seen=2027-01-09T10:00:00.500+00:00", r#""seen":"2027-01-09T10:00:00.500+00:00""#),
         ("plan=Team", r#""plan":"Team""#),
     ] {
         assert_eq!(set(row, assignment), Ok(format!(r#"{{"mail":"a","newer":1.10,{added}}}"#)));
@@ -248,16 +275,17 @@ fn a_change_is_converted_and_checked_and_keeps_the_other_columns() {
         (row, "age=-1", "the column age must be an integer of at least 0, not -1"),
         (row, "age=1.0", "the column age must be an integer"),
         (row, "age=300", "the column age has a value that the application cannot read"),
-        (row, "email=null", "the column email must be a string, not null"),
+        (row, "email=null", "the column email cannot be null"),
+        (row, "email=NULL", "the column email cannot be NULL"),
         (row, "price=1,5", "the column price must be a number"),
         (row, "seen=yesterday", "the column seen must be a time"),
-        (row, "seen=2027-01-09", "the column seen has a value that the application cannot read"),
+        (row, "seen=infinity", "the column seen has a value that the application cannot read"),
         (row, "plan=Gold", "the column plan has a value that the application cannot read"),
         (row, "tags=a", "the column tags must be JSON"),
         (row, "tags=[1]", "the column tags has a value that the application cannot read"),
         (row, r"avatar=\x0", "the column avatar must be bytes"),
         (row, "newer=x", "the column newer holds 1.10"),
-        (row, "aeg=5", "the column aeg does not exist"),
+        (row, "aeg=5", "the column aeg is not in the row"),
         (row, "id=5", "the column id is a part of the key"),
         ("{}", "age=5", "the column email is required"),
         ("{broken", "age=5", "the row is not JSON"),

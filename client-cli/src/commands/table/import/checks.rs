@@ -5,6 +5,7 @@ use std::mem;
 use std::rc::Rc;
 
 use hearth_client::client::Client;
+use hearth_client::error::Error;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
 use hearth_client::tables::{RowDraft, TableSummary};
 use hearthdb_api::tables::{CHECK_BYTES_MAX, CHECKED_ROWS_MAX};
@@ -19,7 +20,7 @@ use crate::support::output::Output;
 const DRAFT_OVERHEAD_BYTES: usize = 32;
 
 /// Has a node decode each row as its application does.
-pub(super) async fn count_unreadable_rows(
+pub(super) async fn report_unreadable_rows(
     client: &Client,
     table: &TableSummary,
     staged: &mut Staged,
@@ -28,9 +29,14 @@ pub(super) async fn count_unreadable_rows(
     let mut invalid = 0;
     let mut check = async |batch: Vec<(u64, RowDraft)>| {
         let (lines, drafts): (Vec<_>, _) = batch.into_iter().unzip();
-        for (line, verdict) in
-            lines.into_iter().zip(client.check_rows(&table.prefix, drafts).await?)
-        {
+        let verdicts = match client.check_rows(&table.prefix, drafts).await {
+            // A node of 0.6.0 cannot check rows, and its catalog has no types.
+            Err(Error::Api(problem)) if problem.is_unknown_request() && !table.has_application => {
+                Vec::new()
+            }
+            result => result?,
+        };
+        for (line, verdict) in lines.into_iter().zip(verdicts) {
             if let Some(reason) = verdict.error {
                 invalid += 1;
                 output.note(&format!("line {line}: {reason}"));
@@ -57,7 +63,7 @@ pub(super) async fn count_unreadable_rows(
 }
 
 /// Finds the lines that would replace a row, and lack a column in which it has a value.
-pub(super) async fn count_shortened_rows(
+pub(super) async fn report_dropped_columns(
     client: &Client,
     table: &TableSummary,
     staged: &mut Staged,

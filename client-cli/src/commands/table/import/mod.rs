@@ -5,7 +5,7 @@ mod types;
 
 use std::borrow::Cow;
 use std::collections::HashSet;
-use std::io::BufRead;
+use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use hearth_client::batch::Operation;
@@ -40,7 +40,8 @@ const JSON: &str = "application/json";
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:\n  \
         psql -At -c 'SELECT row_to_json(t.*) FROM payment t' >payment.jsonl &&\n    \
-        hearth table import payment payment.jsonl --primary-key payment_id\n\n\
+        printf 'amount,numeric\\npaid_at,timestamptz\\n' >payment.types &&\n    \
+        hearth table import payment payment.jsonl --primary-key payment_id --types payment.types\n\n\
         Each line is an object. Its key columns become the primary key, and its other values are \
         stored unchanged, or in the notation that the table's types require. A new table gets the prefix \
         TABLE/, and the key types of its first row.\n\n\
@@ -109,7 +110,7 @@ impl Import {
         self.check_target(table).map_err(Failure::Failed)?;
         let mut encoder = RowEncoder::new(&self, table);
         if let Some(file) = &self.types {
-            encoder.add_types(types::read(file)?, output);
+            encoder.add_types(types::read(file, output)?, output);
         }
         let mut staged = Input::parse(&self.file, |input| encoder.stage(input, output))?;
         self.check_with_cluster(client, table, &mut staged, output).await?;
@@ -153,14 +154,15 @@ impl Import {
             ))),
         };
         if self.overwrite && !self.drop_columns && table.rows > 0 {
-            let lines = checks::count_shortened_rows(client, table, staged, output).await?;
+            let lines = checks::report_dropped_columns(client, table, staged, output).await?;
             refuse_any(
                 lines,
                 "A line replaces its whole row. Add the columns, use `hearth table set`, or pass --drop-columns",
             )?;
         }
-        if table.has_application {
-            let lines = checks::count_unreadable_rows(client, table, staged, output).await?;
+        // An import by 0.6.0 erases `has_application`, so only a node can tell.
+        if table.is_declared {
+            let lines = checks::report_unreadable_rows(client, table, staged, output).await?;
             refuse_any(lines, "Correct or remove them")?;
         }
         Ok(())
@@ -245,9 +247,6 @@ impl<'a> RowEncoder<'a> {
             self.key_types.push(column.map(|(_, info)| info.r#type));
         }
         for (name, info) in columns {
-            if info.r#type == ColumnType::Unknown {
-                output.note(&format!("Hearth has no type for the column {name}, so it is unknown"));
-            }
             // The members of an object would be columns, so JSON gives `value` no type.
             if self.import.value.as_ref() == Some(&name) && info.r#type != ColumnType::Json {
                 self.imported.types.insert(VALUE_COLUMN.to_owned(), info);
@@ -293,11 +292,14 @@ impl<'a> RowEncoder<'a> {
                 format_count(invalid, "line")
             ));
         }
-        let has_declared_columns = self.table.has_application && !self.table.columns.is_empty();
-        for name in self.imported.columns.iter().skip(self.table.columns.len()) {
-            if has_declared_columns && self.table.column(name).is_none() {
+        // It may be a typo.
+        let is_declared = |name: &String| {
+            self.imported.column(name).is_some() || self.table.columns.contains(name)
+        };
+        for name in &self.imported.columns {
+            if !is_declared(name) && !self.imported.types.is_empty() {
                 output.note(&format!(
-                    "the application declares no column {}. It is stored anyway",
+                    "the column {} is not declared, so it is stored with an unknown type",
                     quote(name)
                 ));
             }
@@ -384,10 +386,11 @@ impl<'a> RowEncoder<'a> {
     /// Writes the table's entry in the catalog. To that of an application, it only adds the key's names.
     async fn declare(&self, client: &Client) -> Result<(), Failure> {
         let has_application = self.table.has_application;
-        if has_application && self.table.has_key_names {
+        let table = if has_application { self.table } else { &self.imported };
+        // A node of 0.6.0 omits the types, which writing the entry back would erase.
+        if table == self.table && table.has_key_names && self.key_types.is_empty() {
             return Ok(());
         }
-        let table = if has_application { self.table } else { &self.imported };
         let key = self.key.iter().flatten();
         let stated_type = |position: usize| self.key_types.get(position).copied().flatten();
         let info = TableInfo {
@@ -402,7 +405,8 @@ impl<'a> RowEncoder<'a> {
             has_application,
         };
         let key = format!("{CATALOG_PREFIX}{}", self.table.prefix);
-        let put = Operation::put(&key, json!(info).to_string()).content_type(JSON);
+        let put = Operation::put(&key, serde_json::to_vec(&info).map_err(io::Error::from)?)
+            .content_type(JSON);
         let problem = match write_batch(client, &[put]).await {
             Ok(results) => results.into_iter().find_map(Result::err),
             Err(Failure::Client(Error::Api(problem))) => Some(problem),

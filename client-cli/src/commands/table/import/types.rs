@@ -9,16 +9,20 @@
 
 use std::path::Path;
 
-use hearth_client::tables::{ColumnInfo, ColumnType};
+use hearth_client::tables::{ColumnInfo, ColumnType, Notation};
 use hearthdb_store::schema::has_type;
 use serde_json::json;
 
 use crate::commands::table::flat::COLUMNS_MAX;
 use crate::support::failure::Failure;
 use crate::support::import::{Input, quote};
+use crate::support::output::Output;
 
 /// Returns the columns in their order.
-pub(super) fn read(path: &Path) -> Result<Vec<(String, ColumnInfo)>, Failure> {
+pub(super) fn read(
+    path: &Path,
+    output: &mut Output<'_>,
+) -> Result<Vec<(String, ColumnInfo)>, Failure> {
     Input::parse(path, |input| {
         let mut reader =
             csv::ReaderBuilder::new().has_headers(false).flexible(true).from_reader(input.reader);
@@ -32,6 +36,14 @@ pub(super) fn read(path: &Path) -> Result<Vec<(String, ColumnInfo)>, Failure> {
             }
             if columns.len() == COLUMNS_MAX {
                 return Err(format!("there are over {COLUMNS_MAX} columns. Remove some"));
+            }
+            if column.1.r#type == ColumnType::Unknown {
+                let type_name = quote(record.get(1).unwrap_or_default());
+                output.note(&format!(
+                    "the column {} is of the type {type_name}, which Hearth does not know. If that is a \
+                     typo, use a type of PostgreSQL such as numeric or timestamptz",
+                    quote(&column.0)
+                ));
             }
             columns.push(column);
         }
@@ -58,6 +70,8 @@ fn to_column(fields: &[&str]) -> Result<(String, ColumnInfo), &'static str> {
         is_not_null: is_not_null && r#type != ColumnType::Json,
         is_required: is_not_null && default.is_none(),
         default,
+        notation: matches!(type_name, "timestamptz" | "timestamp with time zone")
+            .then_some(Notation::OffsetDateTimeText),
         ..ColumnInfo::default()
     };
     Ok((name.to_owned(), info))
@@ -69,14 +83,15 @@ fn to_column_type(name: &str) -> ColumnType {
     match name.split('(').next().unwrap_or_default() {
         _ if name.ends_with("[]") => ColumnType::Json,
         "smallint" | "integer" | "bigint" | "int" | "int2" | "int4" | "int8" => ColumnType::Integer,
-        "real" | "double precision" | "float4" | "float8" => ColumnType::Float,
+        "real" | "double precision" | "float" | "float4" | "float8" => ColumnType::Float,
+        "unsigned" => ColumnType::Unsigned,
         "numeric" | "decimal" => ColumnType::Decimal,
         "date" | "timestamp" | "timestamptz" => ColumnType::Time,
         "timestamp with time zone" | "timestamp without time zone" => ColumnType::Time,
         "text" | "character varying" | "character" | "varchar" | "char" | "uuid" => {
             ColumnType::Text
         }
-        "bytea" => ColumnType::Bytes,
+        "bytea" | "bytes" => ColumnType::Bytes,
         "boolean" | "bool" => ColumnType::Boolean,
         "json" | "jsonb" => ColumnType::Json,
         _ => ColumnType::Unknown,

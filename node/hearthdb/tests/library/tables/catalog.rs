@@ -106,14 +106,15 @@ async fn a_statement_that_contradicts_the_types_stops_the_program() {
         empty_app().columns(USERS, [column])
     }
     type Release = fn() -> App;
-    let cases: [(Release, &str); 5] = [
+    let cases: [(Release, &str); 6] = [
         (|| stating(Column::new("aeg", ColumnType::Integer)), "aeg does not exist"),
         (|| stating(Column::new("age", ColumnType::Integer).default_value(1)), "age is required"),
         (
             || stating(Column::new("is_banned", ColumnType::Boolean).default_value(1)),
             "but the default 1",
         ),
-        (|| empty_app().key_columns(LINES, ["a"]), "each of the 2 parts"),
+        (|| stating(Column::new("age", ColumnType::Time)), "so it cannot be time"),
+        (|| empty_app().key_columns(LINES, ["a"]), "the key needs 2"),
         (|| empty_app().key_columns(LINES, ["a", "a"]), "a different name"),
     ];
     for (app, expected) in cases {

@@ -63,6 +63,14 @@ impl Timestamp {
         Some((seconds, key.rem_euclid(UNITS_PER_SECOND).try_into().ok()?))
     }
 
+    /// Returns the month and its day, both from 1.
+    pub fn month_and_day(self) -> Option<(i32, i32)> {
+        (1..=12).rev().find_map(|month| {
+            let day = self.day_of_year - day_of_year(self.year, month, 1)? + 1;
+            (day >= 1).then_some((month, day))
+        })
+    }
+
     /// Returns the year, its day, 4 numbers for the time, and 3 for the offset.
     pub fn to_array(self) -> Vec<i32> {
         [&[self.year, self.day_of_year][..], &self.time, &self.offset].concat()
