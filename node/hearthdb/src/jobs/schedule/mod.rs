@@ -6,7 +6,9 @@
 //!
 //! The cursor also names the definition in effect. A node with a new definition replaces it, and moves
 //! the cursor to the present, so that it begins with its next slot. The nodes of the previous release find
-//! their definition among the replaced ones. They stand by, until no member declares the newer one.
+//! their definition among the replaced ones. They stand by while a member declares the newer one, and
+//! enqueue its slots while such a member may only be down. Their own slots would repeat its jobs, so those
+//! apply again only once every member has said that it lacks the newer definition.
 
 pub(super) mod cursor;
 pub(crate) mod slots;
@@ -37,11 +39,18 @@ pub(crate) struct ScheduleDeclaration {
     pub(crate) payload: Result<Bytes>,
 }
 
+/// A definition that has replaced this node's, and that no responding member declares.
+#[derive(Clone, Copy)]
+struct Successor<'a> {
+    definition: &'a str,
+    /// Whether every member has responded.
+    is_gone: bool,
+}
+
 /// A valid schedule on this node.
 pub(super) struct ScheduleRunner {
     name: &'static str,
     definition: String,
-    slots: Slots,
     queue: &'static str,
     payload: Bytes,
     /// The clock's shift before the node was ready. A test may skip slots before the first tick.
@@ -67,12 +76,11 @@ impl ScheduleRunner {
                 runners.iter().all(|other| other.name != name),
                 "there are two schedules named {name:?}. Rename one"
             );
-            let slots = schedule.slots.map_err(|error| anyhow!("schedule {name:?}: {error}"))?;
+            schedule.slots.map_err(|error| anyhow!("schedule {name:?}: {error}"))?;
             let payload = payload.with_context(|| format!("schedule {name:?}"))?;
             runners.push(Self {
                 name,
                 definition: schedule.definition,
-                slots,
                 queue,
                 payload,
                 initial_shift_ms: shift.as_ms(),
@@ -107,8 +115,8 @@ impl ScheduleRunner {
         let started = tokio::time::Instant::now();
         let cursor_key = CURSORS.key(self.name);
         let should_log = || host.node.hosted.jobs.log_throttle.should_log(cursor_key.as_str());
-        let cursor_ms = match self.advance_or_stand_by(host, since_ms, now_ms).await {
-            Ok(cursor) => cursor.slot_ms,
+        let cursor = match self.advance_or_stand_by(host, since_ms, now_ms).await {
+            Ok(cursor) => cursor,
             Err(error) => {
                 // A missing leader is logged elsewhere.
                 if error.code() != Code::NoLeader && should_log() {
@@ -119,6 +127,7 @@ impl ScheduleRunner {
             }
         };
         self.ticked_ms = Some(now_ms);
+        let cursor_ms = cursor.slot_ms;
         if cursor_ms > now_ms + CLOCK_SKEW_MS_MAX && should_log() {
             tracing::warn!(
                 schedule = self.name,
@@ -128,8 +137,9 @@ impl ScheduleRunner {
                 cursor_key.as_str()
             );
         }
-        let next_ms = self.slots.next_after(cursor_ms.max(now_ms)).unwrap_or(u64::MAX);
-        let wait = Duration::from_millis(next_ms.saturating_sub(now_ms));
+        // A slot that is still due is left to another node, which may fail.
+        let wait_ms = cursor.next_slot_ms.and_then(|next_ms| next_ms.checked_sub(now_ms));
+        let wait = wait_ms.map_or(READING_TTL, Duration::from_millis);
         wait.saturating_sub(started.elapsed()).min(SLEEP_MAX)
     }
 
@@ -143,26 +153,26 @@ impl ScheduleRunner {
         if cursor.definition == self.definition {
             return Ok(cursor);
         }
-        // A member that does not respond may have the newer definition, but no slot is left to it.
-        let is_due = self.slots.latest(since_ms, now_ms).is_some();
-        let is_in_use = query_members(&host.raft).await.into_iter().any(|member| {
-            match member.report.and_then(|report| report.schedules) {
-                Some(declared) => declared.get(self.name) == Some(&cursor.definition),
-                None => !is_due,
-            }
-        });
-        if is_in_use {
+        let members = query_members(&host.raft).await;
+        let declared = Vec::from_iter(members.into_iter().map(|member| member.report?.schedules));
+        if declared
+            .iter()
+            .flatten()
+            .any(|schedules| schedules.get(self.name) == Some(&cursor.definition))
+        {
             return Ok(cursor);
         }
-        self.advance(host, Some(&cursor.definition), since_ms, now_ms).await
+        let successor =
+            Successor { definition: &cursor.definition, is_gone: !declared.contains(&None) };
+        self.advance(host, Some(successor), since_ms, now_ms).await
     }
 
     /// Enqueues the job of the latest slot unless it has had one, and returns the cursor. Changes nothing
-    /// if this definition was replaced, unless the one in effect is `unused`.
+    /// if this definition was replaced, unless the one in effect is that of the `absent` successor.
     async fn advance(
         &self,
         host: &JobHost,
-        unused: Option<&str>,
+        absent: Option<Successor<'_>>,
         since_ms: u64,
         now_ms: u64,
     ) -> Result<Cursor> {
@@ -170,21 +180,26 @@ impl ScheduleRunner {
         let transaction = store.transact(async move |tx| {
             let key = CURSORS.key(self.name);
             let stored = tx.get(&key).await?.unwrap_or_default();
-            if stored.replaced.contains(&self.definition) && unused != Some(&stored.definition) {
-                return Ok(stored);
-            }
+            let absent = absent.filter(|successor| successor.definition == stored.definition);
             let mut cursor = stored.clone();
-            if cursor.definition != self.definition {
-                cursor.redefine(&self.definition, since_ms);
-                // Its nodes may only be restarting. It then takes effect again.
-                cursor.replaced.retain(|definition| Some(definition.as_str()) != unused);
+            match absent {
+                None if stored.replaced.contains(&self.definition) => return Ok(stored),
+                None if stored.definition == self.definition => {}
+                None => cursor.redefine(&self.definition, since_ms),
+                Some(Successor { is_gone: false, .. }) => {}
+                Some(Successor { definition, is_gone: true }) => {
+                    cursor.redefine(&self.definition, since_ms);
+                    // It takes effect again if its release is deployed again.
+                    cursor.replaced.retain(|replaced| replaced != definition);
+                }
             }
-            if let Some(slot_ms) = self.slots.latest(cursor.slot_ms, now_ms) {
+            let Some(slots) = Slots::parse(&cursor.definition) else { return Ok(stored) };
+            if let Some(slot_ms) = slots.latest(cursor.slot_ms, now_ms) {
                 cursor.slot_ms = slot_ms;
                 cursor.last_slot_ms = Some(slot_ms);
                 tx.enqueue_slot(self.queue, key.as_str(), slot_ms, self.payload.clone());
             }
-            cursor.next_slot_ms = self.slots.next_after(cursor.slot_ms);
+            cursor.next_slot_ms = slots.next_after(cursor.slot_ms);
             if cursor != stored {
                 tx.put(key, &cursor);
             }

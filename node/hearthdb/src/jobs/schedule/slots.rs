@@ -60,6 +60,16 @@ pub(super) enum Slots {
 }
 
 impl Slots {
+    /// Returns the slots of a [`Schedule::definition`].
+    pub(super) fn parse(definition: &str) -> Option<Self> {
+        match definition.strip_prefix("every ") {
+            Some(interval) => Schedule::every(humantime::parse_duration(interval).ok()?).slots.ok(),
+            None => {
+                definition.rsplit_once(' ').and_then(|(fields, zone)| Self::cron(fields, zone).ok())
+            }
+        }
+    }
+
     fn cron(expression: &str, time_zone: &str) -> Result<Self, String> {
         let zone =
             TimeZoneDatabase::bundled().get(time_zone).ok().filter(|zone| !zone.is_unknown());
@@ -177,7 +187,7 @@ mod tests {
             (Schedule::cron("* * * * *", "UTC"), "2027-06-15T10:20Z"),
             (Schedule::cron("0 0 29 2 *", "Asia/Tokyo"), "2024-02-28T15:00Z"),
         ] {
-            let slots = schedule.slots.unwrap();
+            let slots = Slots::parse(&schedule.definition).unwrap();
             assert_eq!(slots.latest(0, now_ms), Some(parse_ms(expected)), "{expected}");
             assert_eq!(slots.latest(parse_ms(expected), now_ms), None);
             assert_eq!(slots.latest(u64::MAX - 1, now_ms), None);
@@ -186,6 +196,13 @@ mod tests {
 
     #[test]
     fn definitions_are_frozen() {
+        for interval_ms in [1001, 86_400_000, 31 * 86_400_000, 400 * 86_400_000 + 1] {
+            let schedule = Schedule::every(Duration::from_millis(interval_ms));
+            assert_eq!(
+                Slots::parse(&schedule.definition).unwrap().next_after(0),
+                Some(interval_ms)
+            );
+        }
         assert_eq!(Schedule::every(Duration::from_secs(5400)).definition, "every 1h 30m");
         assert_eq!(Schedule::cron("0 6 1 * *", "UTC").definition, "0 6 1 * * UTC");
     }

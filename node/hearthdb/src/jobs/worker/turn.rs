@@ -16,8 +16,8 @@ use crate::jobs::POLL_INTERVAL;
 use crate::jobs::members::can_lose_this_node;
 use crate::jobs::session::Session;
 
-/// A queue whose fresh jobs leave it no capacity gives up its turn after this many polls.
-const IDLE_POLLS_MAX: u32 = 8;
+/// A queue starts jobs for this many polls, and gives up its turn when those have ended.
+const POLLS_MAX: u32 = 8;
 
 /// The permission to start interrupted jobs. The lock is held for as long as a clone exists.
 #[derive(Clone, Default)]
@@ -47,12 +47,12 @@ pub(super) async fn offer(
         match session.try_lock(INTERRUPTED_LOCK, keys.0).await {
             Ok(Some(_)) => {
                 let turn = Turn::default();
-                let mut idle_polls = 0;
-                while idle_polls < IDLE_POLLS_MAX && is_wanted() && can_lose_this_node(raft).await {
+                for _ in 0..POLLS_MAX {
+                    if !(is_wanted() && can_lose_this_node(raft).await) {
+                        break;
+                    }
                     offered.send_replace(Some(turn.clone()));
                     sleep(POLL_INTERVAL).await;
-                    let is_used = Arc::strong_count(&turn.0) > 2;
-                    idle_polls = if is_used { 0 } else { idle_polls + 1 };
                 }
                 offered.send_replace(None);
                 while Arc::strong_count(&turn.0) > 1 {

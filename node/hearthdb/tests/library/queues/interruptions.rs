@@ -129,6 +129,33 @@ async fn a_queue_without_capacity_does_not_keep_the_turn() {
 }
 
 #[tokio::test]
+#[ignore = "slow: waits for a turn to end"]
+async fn a_queue_with_many_interrupted_jobs_does_not_keep_the_turn() {
+    const BACKLOG: u64 = 40;
+    let (app, mut attempts) = controlled_all("test", &[JOBS, OTHER], 1);
+    let cluster = start(1, app, &[]).await;
+    let interrupt = async |queue: &str, payload: u64| {
+        let key = QueueKeys(queue).job(JobLocation::interrupted(2, hearth::Id::new()));
+        let row = format!(r#"{{"attempts":2,"crashes":2,"payload":{payload}}}"#);
+        api(&cluster, 0).request_ok(&format!("PUT /v1/kv/{key}"), row).await.unwrap();
+    };
+    for _ in 0..BACKLOG {
+        interrupt("q", 0).await;
+    }
+    let mut running = attempts.next().await;
+    interrupt("r", 1).await;
+    for _ in 1..BACKLOG {
+        tokio::time::sleep(std::time::Duration::from_millis(400)).await;
+        drop(running);
+        running = attempts.next().await;
+        if running.payload == 1 {
+            return;
+        }
+    }
+    panic!("the other queue waited for the whole backlog");
+}
+
+#[tokio::test]
 #[ignore = "slow: waits for a session to expire"]
 async fn a_voter_leaves_its_queue_to_a_learner_which_needs_no_spare_voter() {
     let (app, mut attempts) = controlled(JOBS, 2);

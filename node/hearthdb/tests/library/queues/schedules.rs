@@ -92,21 +92,23 @@ async fn a_changed_schedule_begins_with_its_next_slot_also_beside_the_previous_r
 }
 
 #[tokio::test]
-async fn the_previous_release_continues_while_the_only_node_of_the_next_is_down() {
+async fn the_previous_release_keeps_the_new_slots_while_the_only_node_of_the_next_is_down() {
     let now = SystemTime::now();
     let mut cluster = start(3, daily(now, 4), &[]).await;
     wait_for_new_definition(&cluster, &Value::Null).await;
     let before = cursor(&cluster).await;
     cluster.upgrade_node(1, daily(now, 2)).await.unwrap();
     wait_for_new_definition(&cluster, &before).await;
-    advance(&cluster, 12, &[1]).await;
-    cluster.stop(1).await.unwrap();
-    advance(&cluster, 1, &[1]).await;
-    advance(&cluster, 24, &[1, 1]).await;
+    let new = cursor(&cluster).await;
+    advance(&cluster, 3, &[1]).await;
 
-    let before = cursor(&cluster).await;
+    // The old slot passes, and must not repeat the day's job.
+    cluster.stop(1).await.unwrap();
+    advance(&cluster, 2, &[1]).await;
+    advance(&cluster, 22, &[1, 1]).await;
+    assert_eq!(cursor(&cluster).await["definition"], new["definition"]);
+
     cluster.restart(1).await.unwrap();
-    wait_for_new_definition(&cluster, &before).await;
     advance(&cluster, 24, &[2, 1]).await;
 }
 
