@@ -35,7 +35,7 @@ pub struct ClusterStatus {
     /// unavailable. Voters that this node cannot reach count as failed.
     pub failures_left: usize,
     /// The time since which the responding node has observed the same faults, or none, in RFC 3339
-    /// format. It observes every 10 seconds while it runs. Absent in version 0.4.0 and earlier.
+    /// format. It observes every 10 seconds while it runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub state_since: Option<String>,
     /// Whether a change to the set of voters is in progress.
@@ -46,13 +46,13 @@ pub struct ClusterStatus {
     /// URL of the responding node's etcd API. Absent if that API is disabled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub etcd_url: Option<String>,
-    /// The responding node's quotas and their usage. Absent in version 0.2.0.
+    /// The responding node's quotas and their usage.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<QuotaUsage>,
-    /// How far back the responding node's history reaches. Absent in version 0.4.0 and earlier.
+    /// How far back the responding node's history reaches.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<HistoryStatus>,
-    /// The newest backup that a reachable member knows of. Absent in version 0.4.0 and earlier.
+    /// The newest backup that a reachable member knows of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
     /// The indexes that are not ready, of the tables that the principal may read. Absent if empty.
@@ -205,7 +205,7 @@ pub struct QuotaUsage {
     /// Memory used by cached responses, and by the results of exactly-once routes.
     #[serde(default)]
     pub idempotency_bytes: u64,
-    /// The limit `idempotency.bytes_max`. Release 0.5.0 omits both.
+    /// The limit `idempotency.bytes_max`.
     #[serde(default)]
     pub idempotency_bytes_max: u64,
 }
@@ -238,7 +238,7 @@ pub struct Member {
     pub http: Option<String>,
     /// The server version.
     pub version: Option<String>,
-    /// Name of the member's application. Absent if it did not respond, or runs 0.4.0 or earlier.
+    /// Name of the member's application. Absent if it did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application: Option<String>,
     /// Version of that application.
