@@ -237,6 +237,7 @@ impl Database {
             read_columns.remove(alias);
         }
         let read_columns = &read_columns;
+        let read_tables = &reads.iter().map(|(table, _)| table.clone()).collect();
         let mut warnings = Vec::new();
         for (name, table) in &self.tables {
             let of_table = reads.iter().filter(|(table, _)| table == name);
@@ -245,8 +246,14 @@ impl Database {
                 warnings.extend(table.warnings.iter().cloned());
             }
             for column in table.columns.iter().filter(|column| names.contains(&&column.name)) {
-                let column_use =
-                    ColumnUse { table: name, column, rows: table.rows, tokens, read_columns };
+                let column_use = ColumnUse {
+                    table: name,
+                    column,
+                    rows: table.rows,
+                    tokens,
+                    read_columns,
+                    read_tables,
+                };
                 let mut endings = column_use.warnings();
                 if let Some(mut survey) = column_use.json_survey() {
                     let query =

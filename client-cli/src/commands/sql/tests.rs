@@ -131,6 +131,7 @@ fn no_sequence_of_tokens_makes_the_search_panic() {
     let words = "( ) ( ) , . * - + / || ->> = < not in between and as cast sum date strftime order by range \
         select from case end over collate c 1.5 '2030-01-31' '5'";
     let words = Vec::from_iter(words.split(' '));
+    let names = &BTreeSet::new();
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..5000 {
         let sql =
@@ -143,8 +144,15 @@ fn no_sequence_of_tokens_makes_the_search_panic() {
         for r#type in [ColumnType::Integer, ColumnType::Decimal, ColumnType::Time] {
             let rows = Rows::new([("c", r#type)]);
             let column = rows.visible_columns().next().unwrap();
-            ColumnUse { table: "t", rows: 1, column, tokens, read_columns: &BTreeSet::new() }
-                .warnings();
+            ColumnUse {
+                table: "t",
+                rows: 1,
+                column,
+                tokens,
+                read_columns: names,
+                read_tables: names,
+            }
+            .warnings();
         }
     }
 }

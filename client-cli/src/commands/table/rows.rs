@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
-use super::time::{TimeStyle, format_utc};
+use super::time::{TimeStyle, format_utc, is_date};
 use crate::commands::kv::import::staging::staging_error;
 use crate::support::failure::Failure;
 use crate::support::text::format_count;
@@ -195,6 +195,8 @@ pub(crate) enum ValueType {
     DistantTime,
     /// In a column of times, one with a fraction of a second.
     FractionalTime,
+    /// In a column of times, one without a time of day.
+    Date,
     /// A timestamp of the crate time.
     TimeArray,
     Nested,
@@ -313,6 +315,9 @@ impl Column {
 fn classify_time(text: &str) -> ValueType {
     const YEARS_1_TO_9999: std::ops::Range<i64> = -62_135_596_800..253_402_300_800;
     match Timestamp::parse(text).and_then(Timestamp::to_unix) {
+        Some((seconds, _)) if YEARS_1_TO_9999.contains(&seconds) && is_date(text) => {
+            ValueType::Date
+        }
         Some((seconds, 0)) if YEARS_1_TO_9999.contains(&seconds) => ValueType::TimeText,
         Some((seconds, _)) if YEARS_1_TO_9999.contains(&seconds) => ValueType::FractionalTime,
         _ => ValueType::DistantTime,

@@ -14,15 +14,18 @@ pub(crate) enum TimeStyle {
     Sqlite,
 }
 
+/// Returns whether a valid time has no time of day. As an array, it then has two numbers.
+pub(super) fn is_date(text: &str) -> bool {
+    !text.contains(':') && text.matches(',').count() <= 1
+}
+
 /// Returns `None` unless `text` is a finite time.
 pub(crate) fn format_utc(text: &str, style: TimeStyle) -> Option<String> {
     let (seconds, nanoseconds) = Timestamp::parse(text)?.to_unix()?;
     let time = DateTime::from_timestamp(seconds, nanoseconds)?;
     let (is_common_era, year) = time.year_ce();
     let mut formatted = format!("{year:04}-{:02}-{:02}", time.month(), time.day());
-    // As an array, a date has two numbers.
-    let is_date = !text.contains(':') && text.matches(',').count() <= 1;
-    if !is_date {
+    if !is_date(text) {
         let (separator, zone) = if style == TimeStyle::Rfc3339 { ('T', "Z") } else { (' ', "") };
         // Neither SQLite nor PostgreSQL has leap seconds.
         let fraction = format!(".{:09}", nanoseconds.min(999_999_999));

@@ -45,6 +45,7 @@ pub(super) struct ColumnUse<'a> {
     pub(super) tokens: &'a Tokens,
     /// The lowercase names of all columns that the statement reads, unless it also uses them as aliases.
     pub(super) read_columns: &'a BTreeSet<String>,
+    pub(super) read_tables: &'a BTreeSet<String>,
 }
 
 impl ColumnUse<'_> {
@@ -79,7 +80,15 @@ impl ColumnUse<'_> {
     }
 
     fn is_own_name(&self, position: usize) -> bool {
-        self.tokens.list[position].text.eq_ignore_ascii_case(&self.column.name)
+        let tokens = self.tokens;
+        // In `buyer.id`, the qualifier is another table's own name. An alias could be that of any.
+        let qualifier = tokens
+            .list
+            .get(position.wrapping_sub(2))
+            .filter(|_| tokens.is_at(position - 1, &["."]));
+        let is_foreign = qualifier
+            .is_some_and(|name| name.text != self.table && self.read_tables.contains(&name.text));
+        !is_foreign && tokens.list[position].text.eq_ignore_ascii_case(&self.column.name)
     }
 
     /// Returns whether `span` has the column, or an alias that may stand for it.

@@ -33,7 +33,11 @@ impl ColumnUse<'_> {
                 "is a decimal, with which SQLite computes in floating point. {EXACT_REMEDY}"
             ));
         }
-        let mut joined = self.tokens.operands_of(&["||"]).flatten();
+        let casts = self
+            .tokens
+            .arguments_of(&["cast"])
+            .filter(|cast| self.tokens.is_at(cast.end - 1, &["text", "varchar"]));
+        let mut joined = self.tokens.operands_of(&["||"]).flatten().chain(casts);
         let text = "is a decimal, which has lost its trailing zeros. Use format('%.2f', …)";
         joined
             .any(|span| self.may_be_in(span, &["format", "printf", "count"]))

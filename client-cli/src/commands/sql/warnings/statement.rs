@@ -20,16 +20,20 @@ pub(in crate::commands::sql) fn warning(tokens: &Tokens) -> Option<String> {
     if tokens.operands_of(&["+", "-"]).flatten().any(is_time) {
         return Some(format!("+ and - take only the year of a time. {ARITHMETIC_REMEDY}"));
     }
-    // `count(*) * 1.15`
-    if tokens.operands_of(&ARITHMETIC).any(|pair| has_fraction(tokens, &pair)) {
-        return Some(format!("SQLite computes with a decimal in floating point. {EXACT_REMEDY}"));
-    }
-    // `CAST(avg(quantity) AS integer)`
+    // `count(*) * 1.15`, or `cents / 100.0 * 3`. A quotient is exact only as the last step.
     let has_point = |span: &Span| {
         tokens.list[span.clone()]
             .iter()
             .any(|token| token.kind == Kind::Number && token.text.contains('.'))
     };
+    let is_continued =
+        |[_, divisor]: [Span; 2]| has_point(&divisor) && tokens.is_at(divisor.end, &ARITHMETIC);
+    if tokens.operands_of(&ARITHMETIC).any(|pair| has_fraction(tokens, &pair))
+        || tokens.operands_of(&["/"]).any(is_continued)
+    {
+        return Some(format!("SQLite computes with a decimal in floating point. {EXACT_REMEDY}"));
+    }
+    // `CAST(avg(quantity) AS integer)`
     if truncating_casts(tokens)
         .any(|cast| has_point(&cast) || tokens.contains(cast, &["avg", "real"]))
     {

@@ -4,7 +4,7 @@ use hearthdb_model::index::Timestamp;
 
 use super::ColumnUse;
 use crate::commands::sql::tokens::{Kind, Span};
-use crate::commands::table::rows::ValueType::{DistantTime, FractionalTime};
+use crate::commands::table::rows::ValueType::{Date, DistantTime, FractionalTime};
 
 pub(super) const DATE_FUNCTIONS: [&str; 7] =
     ["date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"];
@@ -43,6 +43,7 @@ impl ColumnUse<'_> {
                 .filter(|span| !tokens.has_string(span.clone(), "subsec"));
             calls.any(|span| self.may_be_in(span, &["date"]))
         };
+        let has_time_of_day = self.column.has_other_than(&[Date]);
         let text = if self.column.has_any(&[DistantTime])
             && tokens.arguments_of(&DATE_FUNCTIONS).any(|span| self.may_be_in(span, &[]))
         {
@@ -56,6 +57,15 @@ impl ColumnUse<'_> {
         {
             "has fractions of a second, which datetime and unixepoch drop. Add the argument 'subsec' to \
              keep milliseconds"
+        } else if has_time_of_day
+            && tokens.arguments_of(&["julianday"]).any(|span| self.may_be_in(span, &["date"]))
+        {
+            "is a time, whose julianday is an inexact float. Use unixepoch(…, 'subsec') for seconds"
+        } else if self.column.has_only(&[Date])
+            && self.compared_strings(&OTHER_RESULTS).any(|(_, text)| text.contains(':'))
+        {
+            "has dates, which count as midnight here, whereas PostgreSQL drops the time of day on the \
+             other side. Compare it with a date"
         } else if self.is_in_numeric_frame() {
             "is a time, from which RANGE cannot count a distance. Order by unixepoch(…, 'subsec'), and count seconds"
         } else {
