@@ -9,7 +9,7 @@ use hearthdb_server::request::problem::Problem;
 use hearthdb_store::schema::{Fields, compare_to_text};
 
 #[derive(Clone, Copy)]
-enum Operator {
+pub(super) enum Operator {
     Compare(fn(Ordering) -> bool),
     /// Ignores case.
     Contains,
@@ -29,6 +29,17 @@ const OPERATORS: [(&str, Operator); 9] = [
     ("not_null", Operator::IsNotNull),
 ];
 
+impl Operator {
+    /// Reads the parameter `operator`.
+    pub(super) fn parse(params: &Parameters) -> Result<Self, Problem> {
+        let name = params.get("operator").unwrap_or("eq");
+        OPERATORS.into_iter().find(|(it, _)| *it == name).map(|(_, it)| it).ok_or_else(|| {
+            let names = OPERATORS.map(|(name, _)| name).join(", ");
+            invalid_parameter(format!("operator: unknown. Use one of {names}"))
+        })
+    }
+}
+
 /// A condition on a field, or on a part of the key.
 pub(super) struct ColumnFilter<'a> {
     name: &'a str,
@@ -40,23 +51,17 @@ pub(super) struct ColumnFilter<'a> {
 }
 
 impl<'a> ColumnFilter<'a> {
-    /// Reads the parameters `column`, `operator` and `value`.
+    /// Reads the parameters `column` and `value`.
     pub(super) fn parse(
         params: &'a Parameters,
+        operator: Operator,
         table: &'a TableSummary,
     ) -> Result<Option<Self>, Problem> {
-        let operator = params.get("operator");
         let value = params.get("value");
         let Some(name) = params.get("column") else {
             let error =
                 || invalid_parameter("column: missing. Add it, or remove operator and value");
-            return operator.or(value).map_or(Ok(None), |_| Err(error()));
-        };
-        let Some((_, operator)) =
-            OPERATORS.into_iter().find(|(it, _)| *it == operator.unwrap_or("eq"))
-        else {
-            let names = OPERATORS.map(|(name, _)| name).join(", ");
-            return Err(invalid_parameter(format!("operator: unknown. Use one of {names}")));
+            return params.get("operator").or(value).map_or(Ok(None), |_| Err(error()));
         };
         if value.is_some() == matches!(operator, Operator::IsNull | Operator::IsNotNull) {
             return Err(invalid_parameter(

@@ -19,7 +19,7 @@ use hearthdb_state::state::contents::View;
 use hearthdb_store::schema::{decode_plain_name, encode_plain_name};
 use serde_json::value::RawValue;
 
-use super::filter::ColumnFilter;
+use super::filter::{ColumnFilter, Operator};
 use super::index_range::{Filter, find_index, index_range};
 use super::read_table;
 use crate::api::list::{LIMIT_DEFAULT, key_json_bytes, read_page};
@@ -108,8 +108,9 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let params = Parameters::parse_with_repeated(&uri, &known, &["equal"])?;
     let consistency = Consistency::from_parameters(&params)?;
     let mut request = parse_request(caller, &params).await?;
+    let operator = Operator::parse(&params)?;
     let table = read_table(caller, consistency, &path::table(&uri)?).await?;
-    let column_filter = ColumnFilter::parse(&params, &table)?;
+    let column_filter = ColumnFilter::parse(&params, operator, &table)?;
 
     // Until its range is known, the request counts as a scan of the whole table.
     request.range = KeyRange::prefix(&*table.prefix);
