@@ -85,8 +85,8 @@ pub(crate) struct RowQuery {
     /// Returns only those rows of the page whose value in this column satisfies `operator`. `limit` and
     /// `count` apply before this filter, so a page may be empty although it has a `next`.
     column: Option<String>,
-    /// The condition of the filter. `contains` ignores case.
-    #[param(pattern = "^(eq|ne|lt|le|gt|ge|contains|null|not_null)$", default = "eq")]
+    /// The condition of the filter, `eq` by default. `contains` ignores case.
+    #[param(pattern = "^(eq|ne|lt|le|gt|ge|contains|null|not_null)$")]
     operator: Option<String>,
     /// The plain value to compare with, by the type of the column.
     value: Option<String>,
