@@ -90,6 +90,8 @@ pub struct Progress {
     pub has_caught_up: bool,
     /// Whether the closure is known to write nothing.
     pub is_read_only: bool,
+    /// Whether it is one page of a larger change, and must give way to ordinary writes.
+    pub is_bulk: bool,
     /// The time for which the closure ran in the previous attempt.
     pub run_time: Duration,
     /// A key that the transaction is going to write.
@@ -108,6 +110,7 @@ impl Progress {
             conflicts: 0,
             has_caught_up: false,
             is_read_only: false,
+            is_bulk: false,
             run_time: Duration::ZERO,
             key: None,
             refusals: 0,

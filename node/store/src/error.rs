@@ -54,6 +54,7 @@ struct Parts {
     limit: Option<&'static str>,
     key: Option<String>,
     index: Option<String>,
+    rows_done: Option<u64>,
 }
 
 impl Error {
@@ -71,6 +72,7 @@ impl Error {
             limit: None,
             key: None,
             index: None,
+            rows_done: None,
         }))
     }
 
@@ -153,6 +155,18 @@ impl Error {
     /// refused an insert ([`Code::Duplicate`]). A duplicate in a unique index has none.
     pub fn key(&self) -> Option<&str> {
         self.0.key.as_deref()
+    }
+
+    pub(crate) fn with_rows_done(mut self, rows: u64) -> Self {
+        self.0.rows_done = Some(rows);
+        if rows > 0 { self.with_outcome(Outcome::Unknown, false) } else { self }
+    }
+
+    /// Returns the number of rows that [`List::for_each`](crate::List::for_each) or
+    /// [`List::delete`](crate::List::delete) had committed when a page failed. That page may have
+    /// been applied too if the code is [`Code::OutcomeUnknown`].
+    pub fn rows_done(&self) -> Option<u64> {
+        self.0.rows_done
     }
 
     /// Names the index that has refused a write.
@@ -252,7 +266,11 @@ impl fmt::Display for Error {
         let cause = self.0.cause.iter().map(ToString::to_string);
         cause
             .filter(|cause| cause != self.full_detail())
-            .try_for_each(|cause| write!(f, " ({cause})"))
+            .try_for_each(|cause| write!(f, " ({cause})"))?;
+        match self.0.rows_done {
+            Some(rows) => write!(f, " (after {rows} committed rows; a second call starts over)"),
+            None => Ok(()),
+        }
     }
 }
 

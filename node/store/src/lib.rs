@@ -10,6 +10,7 @@ mod argument;
 #[doc(hidden)]
 pub mod backend;
 mod blob;
+mod bulk;
 mod error;
 mod event;
 mod id;
@@ -25,6 +26,7 @@ mod read;
 pub mod schema;
 mod selection;
 mod sequenced_key;
+mod stream;
 mod term;
 mod transaction;
 mod value;

@@ -20,7 +20,7 @@ impl Store {
     /// revision. For a large table, use [`List::limit`] or [`List::stream`].
     ///
     /// It also reads an [`Index`](crate::Index), or a part of one. That is a
-    /// [transaction](Store::transact), so it can read 64 MiB. For more, use `limit` and `after`.
+    /// [transaction](Store::transact), so it can read 64 MiB. For more, use a stream.
     ///
     /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if a value is not a `T`,
     /// or a name is not a `K`.
@@ -89,10 +89,10 @@ impl PageRequest {
 #[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct List<T, K = String, S = Store, O = ByName> {
-    source: S,
-    request: Result<PageRequest>,
-    limit: usize,
-    table_prefix: String,
+    pub(crate) source: S,
+    pub(crate) request: Result<PageRequest>,
+    pub(crate) limit: usize,
+    pub(crate) table_prefix: String,
     term: Term,
     types: PhantomData<Selection<T, K, O>>,
 }
@@ -201,25 +201,10 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
     }
 }
 
-/// These are not available for an index.
-impl<T: DeserializeOwned + Send + 'static, K: Name> List<T, K> {
-    /// See [`Get::local`](crate::Get::local).
+impl<T, K> List<T, K> {
+    /// See [`Get::local`](crate::Get::local). It is not available for an index.
     pub fn local(self) -> Self {
         self.with(|request| request.is_local = true)
-    }
-
-    /// Returns the entries as a stream that holds one page at a time.
-    ///
-    /// It continues after an entry that cannot be decoded, whose error has its
-    /// [`key`](crate::Error::key). Any other error is its last item. It fails with
-    /// [`Code::Compacted`](crate::Code::Compacted) if it is not read to the end within
-    /// `history.retention`, which is 24 hours by default.
-    pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
-        let entries = self.request.map(|request| {
-            let prefix_bytes = request.range.prefix.len();
-            self.source.entries(request, self.limit).map(move |entry| entry?.decode(prefix_bytes))
-        });
-        stream::iter([entries]).try_flatten().boxed()
     }
 }
 

@@ -25,11 +25,11 @@ use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
 use hearthdb_store::Store;
 use hearthdb_store::queue::layout::is_valid_name;
-use hearthdb_store::schema::{Backfill, FillOutcome, TableDeclaration};
+use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, TableDeclaration};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::schema::batch::{BATCH_ROWS, BatchWriter, OUTAGE_DELAY};
+use crate::schema::batch::{BatchWriter, OUTAGE_DELAY};
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::scan::{
     self, PAGE_ROWS, Pass, Report, Row, current_rows, describe_undecodable, test_rows,
@@ -166,7 +166,7 @@ impl BackfillTask {
             }
             if retry_at <= Instant::now() {
                 let failed = Vec::from_iter(self.report.failures.keys().cloned());
-                for keys in failed.chunks(BATCH_ROWS) {
+                for keys in failed.chunks(PAGE_ROWS_MAX) {
                     self.fill_matching(raft, current_rows(raft, keys)?).await?;
                     self.fill_written(raft, &mut writes).await?;
                 }

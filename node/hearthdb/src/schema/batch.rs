@@ -1,6 +1,5 @@
 //! Fills the rows that a backfill has nominated, in transactions of up to 50.
 
-use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use anyhow::ensure;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_store::schema::{Backfill, FillOutcome};
+use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, Pages};
 use hearthdb_store::{Code, Error, Store, Transaction};
 use tokio::time::sleep;
 
@@ -17,10 +16,6 @@ use crate::schema::guard::ReleaseGuard;
 use crate::schema::release::{ReleaseRecord, add_release};
 use crate::schema::scan::{describe, describe_panic};
 
-/// Maximum number of rows in a transaction. With twice as many, the p99 of reads more than doubles.
-pub(super) const BATCH_ROWS: usize = 50;
-/// The number of parts in which a failed batch is repeated.
-const BATCH_PARTS: usize = 10;
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(1);
 
 /// The outcome of one row, or the reason why it has failed.
@@ -65,26 +60,25 @@ impl BatchWriter {
         &self,
         keys: &'a [String],
     ) -> anyhow::Result<Vec<RowResult<'a>>> {
-        let mut batches = VecDeque::from_iter(keys.chunks(BATCH_ROWS));
+        let mut pages = Pages::new(keys.to_vec(), PAGE_ROWS_MAX);
         let mut results = Vec::new();
         // One at a time, because the reads of other requests wait until the batches before them are applied.
-        while let Some(batch) = batches.pop_front() {
+        while let Some(batch) = pages.current() {
             ensure!(!self.node.is_stopping(), "the node is stopping");
+            let keys = keys[results.len()..][..batch.len()].iter().map(String::as_str);
             let result = self.fill(batch).await;
-            let keys = batch.iter().map(String::as_str);
             match result {
                 Ok(outcomes) => results.extend(keys.zip(outcomes.into_iter().map(Ok))),
                 Err(BatchError::Outage | BatchError::Stale) => {
                     sleep(OUTAGE_DELAY).await;
-                    batches.push_front(batch);
+                    continue;
                 }
-                Err(BatchError::Rows(_)) if batch.len() > 1 => {
-                    batches.extend(batch.chunks(batch.len().div_ceil(BATCH_PARTS)));
-                }
+                Err(BatchError::Rows(_)) if pages.shrink() => continue,
                 Err(BatchError::Rows(reason) | BatchError::StoreFull(reason)) => {
                     results.extend(keys.map(|key| (key, Err(reason.clone()))));
                 }
             }
+            pages.advance();
         }
         Ok(results)
     }
@@ -96,7 +90,7 @@ impl BatchWriter {
         let predecessors = Arc::clone(&self.predecessors);
         let keys = Arc::<[String]>::from(batch);
         Box::pin(async move {
-            let transaction = store.transact(async move |tx| {
+            let transaction = store.transact_page(async move |tx| {
                 if guard.is_stale_in(tx).await? {
                     return Err(BatchError::Stale);
                 }

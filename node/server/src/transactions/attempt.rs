@@ -28,8 +28,8 @@ const PENDING_REVISION: u64 = u64::MAX;
 /// The number of pending writes that an attempt may have read when it counts another. Each adds up to
 /// two conditions.
 const PENDING_READS_MAX: usize = 32;
-/// Each transaction of a backfill is a bulk request, however few rows it has.
-const BACKFILL_COST: Cost = Cost(Cost::ORDINARY_MAX.0 + 1);
+/// Each page of a larger change is a bulk request, however few rows it has.
+const PAGE_COST: Cost = Cost(Cost::ORDINARY_MAX.0 + 1);
 
 pub(super) struct LocalAttempt {
     pub(super) store: Arc<LocalStore>,
@@ -54,9 +54,9 @@ pub(super) struct LocalAttempt {
 impl LocalAttempt {
     pub(super) async fn begin(store: Arc<LocalStore>, progress: Progress) -> Result<Self, Problem> {
         let caller = store.caller().await?;
-        if store.is_backfill {
+        if progress.is_bulk {
             // Before the view, because a wait between the reads and the commit invites conflicts.
-            caller.pace(BACKFILL_COST).await?;
+            caller.pace(PAGE_COST).await?;
         }
         let node = &caller.node;
         let slot =

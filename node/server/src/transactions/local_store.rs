@@ -78,7 +78,7 @@ impl LocalStore {
         }
     }
 
-    /// Returns a store whose transactions give way to ordinary writes, and never wait for an index.
+    /// Returns a store whose transactions never wait for an index.
     pub fn for_backfills(scheduler: &Arc<Scheduler>) -> Store {
         let authorization = Authorization::application("(backfill)");
         let plain = Self::plain(scheduler, authorization);

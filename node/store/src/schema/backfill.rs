@@ -10,8 +10,9 @@ use futures_util::future::BoxFuture;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::bulk::RowUpdate;
 use crate::name::decode_name;
-use crate::value::{canonical, decode};
+use crate::value::decode;
 use crate::{Code, Error, Name, Result, Table, Transaction};
 
 /// An `async |tx, name, row| { … }` whose future is `Send`. `AsyncFnOnce` cannot require that.
@@ -92,25 +93,13 @@ where
     fn fill<'a>(&'a self, tx: &'a Transaction, key: &'a str) -> BoxFuture<'a, Result<FillOutcome>> {
         Box::pin(async move {
             let name = decode_name::<K>(key, self.table.prefix().len())?;
-            let typed_key = Table::<T>::new("").key(key);
-            let Some(mut row) = tx.get(&typed_key).await?.filter(&self.condition) else {
+            let row = RowUpdate::<T>::read(tx, key).await?;
+            let Some(mut row) = row.filter(|row| (self.condition)(&row.value)) else {
                 return Ok(FillOutcome::NoMatch);
             };
-            let stored = tx.get_json(key).await?;
-            let old_row = to_json(&row);
             let old_write_count = tx.write_count()?;
-
-            BackfillFn::call(self.change.clone(), tx, name, &mut row).await?;
-
-            if to_json(&row) != old_row {
-                if tx.get_json(key).await? != stored {
-                    return Err(misuse(
-                        "the closure changed its row, and also wrote or deleted it through `tx`. Do \
-                         only one of these",
-                    ));
-                }
-                tx.put(&typed_key, &row);
-            }
+            BackfillFn::call(self.change.clone(), tx, name, &mut row.value).await?;
+            row.write(tx).await?;
             let is_written = tx.write_count()? != old_write_count;
             // This is the row as it is stored, which lacks any field that serde skips.
             let still_matches = match tx.get_json(key).await? {
@@ -119,7 +108,7 @@ where
             };
             match (is_written, still_matches) {
                 (true, false) => Ok(FillOutcome::Changed),
-                (false, _) if (self.condition)(&row) => Ok(FillOutcome::Unchanged),
+                (false, _) if (self.condition)(&row.value) => Ok(FillOutcome::Unchanged),
                 (false, _) => Err(misuse(
                     "the closure changed only fields that are not stored. Remove their \
                      #[serde(skip)] or #[serde(skip_serializing)]",
@@ -131,11 +120,6 @@ where
             }
         })
     }
-}
-
-/// Returns `None` for a row that cannot be encoded. A put reports the reason.
-fn to_json<T: Serialize>(row: &T) -> Option<String> {
-    canonical::encode(row).ok().map(|encoded| encoded.json)
 }
 
 fn misuse(detail: &str) -> Error {

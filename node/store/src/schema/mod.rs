@@ -14,4 +14,5 @@ pub use cell::{compare_to_text, has_type, to_notation};
 pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 
+pub use crate::bulk::{PAGE_ROWS_MAX, Pages};
 pub use crate::name::plain::{PlainPart, decode_plain_key, decode_plain_name, encode_plain_name};

@@ -15,8 +15,8 @@ use crate::transaction::write_set::Change;
 use crate::{Code, Entry, Error, Result};
 
 /// The effect of a transaction's writes on an index.
-struct IndexOverlay {
-    index: IndexDefinition,
+pub(super) struct IndexOverlay {
+    pub(super) index: IndexDefinition,
     table: Overlay,
     has_range_delete: bool,
 }
@@ -26,14 +26,32 @@ enum Row<'a> {
     Put(&'a str, &'a Change),
 }
 
+/// Returns the position of a row, unless the index leaves it out.
+pub(crate) fn index_position(
+    index: &IndexDefinition,
+    key: &str,
+    json: &[u8],
+) -> Result<Option<String>> {
+    let term = index.term(json).map_err(|reason| {
+        let detail = format!("the value of {key:?} does not fit {index}: {reason}");
+        Error::new(Code::InvalidBody, detail).private().with_index(index.name())
+    })?;
+    Ok(term.map(|term| term + key))
+}
+
+/// Replaces the position in the name of `entry` with its key.
+pub(crate) fn to_row(index: &IndexDefinition, mut entry: Entry<Bytes>) -> Result<Entry<Bytes>> {
+    let key = index.row_key(&entry.name).ok_or_else(|| {
+        Error::new(Code::Internal, format!("the index {index} has an invalid entry"))
+    })?;
+    entry.name.drain(..entry.name.len() - key.len());
+    Ok(entry)
+}
+
 impl IndexOverlay {
     /// Returns the position of a row, if it is in `range`.
     fn position(&self, range: &KeyRange, key: &str, json: &[u8]) -> Result<Option<String>> {
-        let term = self.index.term(json).map_err(|reason| {
-            let detail = format!("the value of {key:?} does not fit {}: {reason}", self.index);
-            Error::new(Code::InvalidBody, detail).private().with_index(self.index.name())
-        })?;
-        Ok(term.map(|term| term + key).filter(|position| range.contains(position)))
+        Ok(index_position(&self.index, key, json)?.filter(|position| range.contains(position)))
     }
 
     /// Returns the rows that the transaction has put into `range`, by position.
@@ -47,15 +65,6 @@ impl IndexOverlay {
         Ok(rows)
     }
 
-    /// Replaces the position in the name of `entry` with its key.
-    fn row(&self, mut entry: Entry<Bytes>) -> Result<Entry<Bytes>> {
-        let key = self.index.row_key(&entry.name).ok_or_else(|| {
-            Error::new(Code::Internal, format!("the index {} has an invalid entry", self.index))
-        })?;
-        entry.name.drain(..entry.name.len() - key.len());
-        Ok(entry)
-    }
-
     fn is_unwritten(&self, key: &str) -> bool {
         self.table.parts.iter().any(|part| part.contains(key))
             && self.table.changes.binary_search_by(|(other, _)| other.as_str().cmp(key)).is_err()
@@ -63,7 +72,7 @@ impl IndexOverlay {
 }
 
 impl Transaction {
-    fn index_overlay(&self, index: IndexDefinition) -> Result<IndexOverlay> {
+    pub(super) fn index_overlay(&self, index: IndexDefinition) -> Result<IndexOverlay> {
         let keys = KeyRange::prefix(index.prefix().to_owned());
         let table = self.overlay(&keys)?;
         Ok(IndexOverlay { has_range_delete: table.parts != [keys], index, table })
@@ -74,7 +83,7 @@ impl Transaction {
         // The deleted rows may be anywhere in the index.
         if overlay.has_range_delete || range.is_empty() {
             let request = PageRequest { projection: Projection::Keys, ..first_page(range) };
-            return Ok(self.scan_index(overlay.index, request, usize::MAX).await?.len() as u64);
+            return Ok(self.scan_index(&overlay, request, usize::MAX).await?.len() as u64);
         }
         let mut count = self.snapshot.count(range.clone()).await?;
         for (key, _) in &overlay.table.changes {
@@ -89,21 +98,21 @@ impl Transaction {
 
     pub(super) async fn scan_index(
         &self,
-        index: IndexDefinition,
+        overlay: &IndexOverlay,
         request: PageRequest,
         limit: usize,
     ) -> Result<Vec<Entry<Bytes>>> {
-        let (overlay, range) = (self.index_overlay(index)?, request.remaining_range());
+        let range = request.remaining_range();
         if range.is_empty() {
             return Ok(Vec::new());
         }
         if overlay.table.changes.is_empty() && !overlay.has_range_delete {
             let entries = self.snapshot.scan(request, limit).await?;
-            return entries.into_iter().map(|entry| overlay.row(entry)).collect();
+            return entries.into_iter().map(|entry| to_row(&overlay.index, entry)).collect();
         }
         let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
         let mut rows = overlay.puts(&range)?;
-        rows.extend(self.unwritten_rows(&overlay, &request, offset.saturating_add(limit)).await?);
+        rows.extend(self.unwritten_rows(overlay, &request, offset.saturating_add(limit)).await?);
         let (mut rows, mut entries) = (Vec::from_iter(rows.into_values()), Vec::new());
         if request.is_reverse {
             rows.reverse();
@@ -138,7 +147,7 @@ impl Transaction {
             let entries = self.snapshot.scan(request.clone(), limit).await?;
             request.after = entries.get(limit - 1).map(|entry| entry.name.clone());
             for entry in entries {
-                let (position, row) = (entry.name.clone(), overlay.row(entry)?);
+                let (position, row) = (entry.name.clone(), to_row(&overlay.index, entry)?);
                 if overlay.is_unwritten(&row.name) {
                     rows.push((position, Row::Stored(row)));
                 } else {

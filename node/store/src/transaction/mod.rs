@@ -6,7 +6,7 @@
 //! its reads are valid.
 
 pub(crate) mod enqueue;
-mod index_scan;
+pub(crate) mod index_scan;
 mod job_request;
 pub(crate) mod live;
 mod once;

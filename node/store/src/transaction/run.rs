@@ -84,8 +84,8 @@ impl Store {
     /// Besides those of `body` and of [any call](Store#errors):
     /// - [`Code::Duplicate`] if the key of an [insert](Transaction::insert) exists, or a unique index
     ///   refuses a row.
-    /// - [`Code::BodyTooLarge`] if `body` reads more than 64 MiB, or if it writes and exceeds 1,000
-    ///   keys and lists read, 1,000 writes, 2 MiB, or 100,000 keys in deleted ranges.
+    /// - [`Code::BodyTooLarge`] if `body` reads more than 64 MiB, or if it writes and exceeds 10,000
+    ///   keys and lists read, 10,000 writes, 4 MiB, or 100,000 keys in deleted ranges.
     /// - [`Code::Overloaded`] if one run of `body` takes five seconds, or after ten seconds of
     ///   conflicts.
     pub async fn transact<R, E, F>(&self, body: F) -> Result<R, E>
@@ -127,7 +127,11 @@ impl Store {
     }
 
     /// Runs a transaction within its span.
-    fn run<R, E, F>(&self, progress: Progress, body: F) -> impl Future<Output = Result<R, E>>
+    pub(crate) fn run<R, E, F>(
+        &self,
+        progress: Progress,
+        body: F,
+    ) -> impl Future<Output = Result<R, E>>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,

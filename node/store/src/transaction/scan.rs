@@ -4,13 +4,21 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::{self, Stream};
+use futures_util::{StreamExt, TryStreamExt};
+use hearthdb_api::kv::PAGE_KEYS_MAX;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{Expiry, KeyRange, PageRequest, Projection};
 use crate::list::Source;
+use crate::read::page_limit;
 use crate::transaction::Transaction;
+use crate::transaction::index_scan::{IndexOverlay, index_position, to_row};
 use crate::transaction::write_set::Change;
 use crate::{Entry, List, Name, Result};
+
+/// The size of a stream's first page. Each is twice as large, so a stream that stops early has few conflicts.
+const FIRST_PAGE_ROWS: usize = 32;
 
 /// The effect of a transaction's writes on a range.
 pub(super) struct Overlay {
@@ -49,11 +57,47 @@ impl Transaction {
         limit: usize,
     ) -> Result<Vec<Entry<Bytes>>> {
         if let Some(index) = request.range.definition()? {
-            return Box::pin(self.scan_index(index, request, limit)).await;
+            return Box::pin(self.scan_index(&self.index_overlay(index)?, request, limit)).await;
         }
-        let range = request.remaining_range();
-        let Overlay { mut parts, changes } = self.overlay(&range)?;
-        if changes.is_empty() && parts == [range] {
+        self.scan_table(self.overlay(&request.remaining_range())?, request, limit).await
+    }
+
+    /// Returns up to `limit` keys, of any total size. It records no read, so the transaction must be
+    /// read-only, and its snapshot current.
+    pub(crate) async fn scan_keys(
+        &self,
+        mut request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<String>> {
+        let index = request.range.definition()?;
+        let mut keys = Vec::new();
+        while keys.len() < limit {
+            request.limit = page_limit(limit - keys.len());
+            let page = self.snapshot.unrecorded_page(request.clone()).await?;
+            request.offset = 0;
+            request.after = page.entries.last().map(|entry| entry.name.clone());
+            for entry in page.entries {
+                keys.push(match &index {
+                    Some(index) => to_row(index, entry)?.name,
+                    None => entry.name,
+                });
+            }
+            if !page.has_more {
+                break;
+            }
+        }
+        Ok(keys)
+    }
+
+    /// `overlay` is that of the request's remaining range.
+    async fn scan_table(
+        &self,
+        overlay: Overlay,
+        request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        let Overlay { mut parts, changes } = overlay;
+        if changes.is_empty() && parts == [request.remaining_range()] {
             return self.snapshot.scan(request, limit).await;
         }
         if request.is_reverse {
@@ -81,6 +125,100 @@ impl Transaction {
             entries.reverse();
         }
         Ok(entries.into_iter().skip(offset).take(limit).collect())
+    }
+}
+
+/// The rest of a stream.
+struct Cursor {
+    /// The writes from before the stream. With later ones, a row could move ahead and be listed again.
+    writes: EarlierWrites,
+    request: PageRequest,
+    remaining: usize,
+    page_rows: usize,
+}
+
+enum EarlierWrites {
+    Table(Overlay),
+    Index(IndexOverlay),
+}
+
+impl Cursor {
+    fn new(tx: &Transaction, request: PageRequest, limit: usize) -> Result<Self> {
+        let writes = match request.range.definition()? {
+            Some(index) => EarlierWrites::Index(tx.index_overlay(index)?),
+            None => EarlierWrites::Table(tx.overlay(&request.remaining_range())?),
+        };
+        // Each page of a table reads one more row for each delete, and must outweigh those.
+        let page_rows = match &writes {
+            EarlierWrites::Table(overlay) => overlay.changes.len().max(FIRST_PAGE_ROWS),
+            EarlierWrites::Index(_) => FIRST_PAGE_ROWS,
+        };
+        Ok(Self { writes, request, remaining: limit, page_rows })
+    }
+
+    async fn next_page(&mut self, tx: &Transaction) -> Result<Vec<Entry<Bytes>>> {
+        let rows = self.page_rows.min(self.remaining);
+        let request = self.request.clone();
+        let page = match &self.writes {
+            EarlierWrites::Index(overlay) => tx.scan_index(overlay, request, rows).await?,
+            EarlierWrites::Table(overlay) => {
+                tx.scan_table(overlay.after(&request), request, rows).await?
+            }
+        };
+        self.remaining = if page.len() < rows { 0 } else { self.remaining - rows };
+        self.page_rows = (2 * rows).min(PAGE_KEYS_MAX.into()).max(rows);
+        self.request.offset = 0;
+        self.request.after = match (page.last(), &self.writes) {
+            (Some(last), EarlierWrites::Index(overlay)) => {
+                index_position(&overlay.index, &last.name, &last.value)?
+            }
+            (last, _) => last.map(|last| last.name.clone()),
+        };
+        Ok(page)
+    }
+}
+
+impl Overlay {
+    /// Returns the part for the remaining range of `request`.
+    fn after(&self, request: &PageRequest) -> Self {
+        let range = request.remaining_range();
+        let parts = self
+            .parts
+            .iter()
+            .map(|part| PageRequest { range: part.clone(), ..request.clone() }.remaining_range());
+        let changes = self.changes.iter().filter(|(key, _)| range.contains(key));
+        Self {
+            parts: parts.filter(|part| !part.is_empty()).collect(),
+            changes: changes.cloned().collect(),
+        }
+    }
+}
+
+impl<'a, T: DeserializeOwned + Send + 'static, K: Name, O> List<T, K, &'a Transaction, O> {
+    /// Returns the entries as a stream that reads a page at a time, so a filter with a limit stops early. Only
+    /// the pages that it has read can cause a conflict, or count for the limit of 64 MiB.
+    ///
+    /// It shows the transaction's writes from before this call, and none that follow. It continues after an
+    /// entry that cannot be decoded.
+    pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin + 'a {
+        let tx = self.source;
+        let prefix_bytes = self.table_prefix.len();
+        let cursor = self.request.and_then(|request| Cursor::new(tx, request, self.limit));
+        let pages = stream::try_unfold(cursor, move |cursor| async move {
+            let mut cursor = cursor?;
+            if cursor.remaining == 0 {
+                return Ok(None);
+            }
+            let page = cursor.next_page(tx).await?;
+            Result::<_>::Ok(Some((stream::iter(page).map(Ok), Ok(cursor))))
+        });
+        let rows = pages.try_flatten().map(move |entry: Result<Entry<Bytes>>| {
+            let entry = entry?;
+            let row = entry.decode(prefix_bytes);
+            tx.writes.lock().record_read(entry.name, Some(entry.value));
+            row
+        });
+        rows.boxed()
     }
 }
 

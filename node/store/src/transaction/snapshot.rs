@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Attempt, Commit, CommitOutcome, KeyRange, OnceRequest, Operation, PageRequest, ReadSet,
+    Attempt, Commit, CommitOutcome, KeyRange, OnceRequest, Operation, Page, PageRequest, ReadSet,
     UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
@@ -24,6 +24,8 @@ use crate::{Code, Entry, Error, Result};
 
 /// The memory that an attempt needs for a read, besides the key and the value.
 const READ_OVERHEAD_BYTES: usize = 128;
+/// Maximum number of keys and ranges that a live query reads. Every change is compared with them.
+const WATCHED_READS_MAX: usize = 1000;
 /// Maximum number of keys and ranges that an error names.
 const NAMED_READS_MAX: usize = 3;
 /// Maximum number of inserted keys that are read at once. For a client, each is a request.
@@ -190,6 +192,11 @@ impl Snapshot {
         Ok(page.count)
     }
 
+    pub(super) async fn unrecorded_page(&self, request: PageRequest) -> Result<Page> {
+        let subject = request.range.subject().to_owned();
+        self.read(&subject, self.attempt.list(request)).await
+    }
+
     /// Returns up to `limit` entries, beginning with those of `request`.
     pub(super) async fn scan(
         &self,
@@ -281,7 +288,7 @@ impl Snapshot {
         }
     }
 
-    /// Returns the reads on which the result of a live query depends. They have the limits of a commit.
+    /// Returns the reads on which the result of a live query depends.
     pub(super) fn into_watched_reads(self) -> Result<ReadSet> {
         let reads = self.reads.into_inner();
         if reads.is_incomplete {
@@ -289,7 +296,13 @@ impl Snapshot {
                 be kept current. Return the error with `?`";
             return Err(Error::new(Code::Internal, detail).misuse());
         }
-        Ok(reads.into_commit(Vec::new(), BTreeSet::new())?.reads)
+        let reads = reads.into_commit(Vec::new(), BTreeSet::new())?.reads;
+        check_limit(
+            "keys and lists read",
+            reads.keys.len() + reads.ranges.len(),
+            WATCHED_READS_MAX,
+        )?;
+        Ok(reads)
     }
 
     /// Returns whether the snapshot may be stale in a way that no validation would notice.
@@ -325,10 +338,13 @@ impl Reads {
     ) -> Result<Commit> {
         let check_reads = |count| check_limit("keys and lists read", count, TRANSACTION_READS_MAX);
         check_reads(self.ranges.len())?;
-        let keys: Vec<_> = (std::mem::take(&mut self.keys).into_iter())
-            .filter(|(key, _)| !self.has_range_with(key))
-            .map(|(key, read)| (key, read.revision()))
-            .collect();
+        for range in self.ranges.keys().filter(|range| range.index.is_none()) {
+            let later = self.keys.range::<String, _>(&range.start..).map(|(key, _)| key);
+            for key in Vec::from_iter(later.take_while(|key| range.contains(key)).cloned()) {
+                self.keys.remove(&key);
+            }
+        }
+        let keys = Vec::from_iter(self.keys.into_iter().map(|(key, read)| (key, read.revision())));
         check_reads(keys.len() + self.ranges.len())?;
         let written = operations.iter().map(|operation| match operation {
             Operation::Put { key, value, .. } => key.len() + value.len(),

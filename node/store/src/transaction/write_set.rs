@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
+use std::ops::Bound;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -51,6 +52,8 @@ impl Change {
 #[derive(Default)]
 pub(super) struct WriteSet {
     deleted_ranges: Vec<KeyRange>,
+    /// The same keys in disjoint parts, by their starts.
+    deleted_parts: BTreeMap<String, KeyRange>,
     deleted_keys: u64,
     changes: BTreeMap<String, Change>,
     value_bytes: usize,
@@ -89,8 +92,15 @@ impl WriteSet {
     }
 
     pub(super) fn change(&self, key: &str) -> Option<Change> {
-        let is_deleted = || self.deleted_ranges.iter().any(|range| range.contains(key));
+        let is_deleted = || self.deleted_part_before(key).is_some_and(|part| part.contains(key));
         self.changes.get(key).cloned().or_else(|| is_deleted().then_some(Change::Delete))
+    }
+
+    /// Returns the only deleted part that may contain `key`.
+    fn deleted_part_before(&self, key: &str) -> Option<&KeyRange> {
+        let mut parts =
+            self.deleted_parts.range::<str, _>((Bound::Unbounded, Bound::Included(key)));
+        parts.next_back().map(|(_, part)| part)
     }
 
     pub(super) fn changes_in(&self, range: &KeyRange) -> Vec<(String, Change)> {
@@ -102,9 +112,17 @@ impl WriteSet {
     /// Returns the parts of `range` outside the deleted ranges, in ascending order.
     pub(super) fn undeleted_parts(&self, range: &KeyRange) -> Vec<KeyRange> {
         let whole = Vec::from_iter((!range.is_empty()).then(|| range.clone()));
-        self.deleted_ranges.iter().fold(whole, |parts, deleted| {
-            parts.into_iter().flat_map(|part| part.without(deleted)).collect()
-        })
+        let later = self.deleted_parts.range::<String, _>(&range.start..).map(|(_, part)| part);
+        let later = later.take_while(|part| range.contains(&part.start));
+        // These ascend, so each can overlap only the last part.
+        self.deleted_part_before(&range.start).into_iter().chain(later).fold(
+            whole,
+            |mut parts, deleted| {
+                let last = parts.pop();
+                parts.extend(last.into_iter().flat_map(|part| part.without(deleted)));
+                parts
+            },
+        )
     }
 
     pub(super) fn record_listed(&mut self, entries: Vec<Entry<Bytes>>) {
@@ -198,8 +216,13 @@ impl WriteSet {
 
     /// Deletes a range that has `count` keys.
     pub(super) fn delete_range(&mut self, range: KeyRange, count: u64) -> Result<()> {
-        self.changes.retain(|key, _| !range.contains(key));
-        self.value_bytes = self.changes.values().map(Change::value_bytes).sum();
+        for (key, change) in self.changes_in(&range) {
+            self.changes.remove(&key);
+            self.value_bytes -= change.value_bytes();
+        }
+        for part in self.undeleted_parts(&range) {
+            self.deleted_parts.insert(part.start.clone(), part);
+        }
         self.count += 1;
         self.deleted_ranges.push(range);
         self.deleted_keys += count;

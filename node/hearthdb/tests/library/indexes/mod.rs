@@ -1,11 +1,13 @@
 //! Typed indexes, in a node and through the remote client.
 
 mod access;
+mod bulk;
 mod casts;
 mod concurrency;
 pub mod deployment;
 mod missing_rows;
 mod model;
+mod streams;
 mod usage;
 
 use hearth::{App, Index, Result, Store, Table};

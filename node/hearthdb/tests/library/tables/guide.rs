@@ -212,13 +212,42 @@ mod drop_column {
     }
 }
 
+#[rustfmt::skip]
+mod change_key {
+    use super::*;
+
+    const USERS: Table<User, u64> = Table::new("users/");
+
+    #[derive(Serialize, Deserialize)]
+    struct User { email: String, team: u64 }
+
+    const MEMBERS: Table<User, (u64, u64)> = Table::new("members/");
+
+    async fn copy_users(store: Store) -> hearth::Result<u64> {
+        store.list(USERS).for_each(async |tx, id, user| {
+            tx.put(MEMBERS.key((user.team, id)), user);
+            Ok(())
+        }).await
+    }
+
+    #[tokio::test]
+    async fn the_copy_has_the_new_key() -> Result<(), BoxError> {
+        let cluster = start(1, empty_app, &[]).await;
+        let store = cluster.store(0);
+        store.put(USER_ROWS.key(1), &json!({"email": "ann@example.com", "team": 7})).await?;
+        assert_eq!(tokio::spawn(copy_users(store.clone())).await??, 1);
+        assert_eq!(store.list(MEMBERS).names().await?, [(7, 1)]);
+        Ok(())
+    }
+}
+
 #[test]
 fn the_guide_has_this_code() {
     let without_spaces = |text: &str| String::from_iter(text.split_whitespace());
     let source = without_spaces(include_str!("guide.rs"));
     let guide = include_str!("../../../../../docs/how-to/change-a-table.md");
     let blocks = Vec::from_iter(guide.split("```rust").skip(1));
-    assert_eq!(blocks.len(), 12);
+    assert_eq!(blocks.len(), 13);
     for block in blocks {
         let (code, _) = block.split_once("```").unwrap();
         assert!(source.contains(&without_spaces(code)), "this is not tested: {code}");

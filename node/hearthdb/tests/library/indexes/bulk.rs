@@ -1,0 +1,263 @@
+//! `List::for_each` and `List::delete`.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures_util::future::join_all;
+use hearth::{App, Code, Error, Index, Job, Outcome, Queue, Result, Store, Table};
+use serde::{Deserialize, Serialize};
+
+use super::{BY_BUYER, BY_CODE, TICKETS, app, bought, coded, fill, on_both};
+use crate::backends::write;
+use crate::{empty_app, start, wait_until};
+
+const COPIES: Table<String, (u64, u64)> = Table::new("copies/");
+
+#[tokio::test]
+async fn the_options_of_the_list_select_the_rows() {
+    on_both(async |store| {
+        fill(store, 1200).await?;
+        let newest = store.list(BY_CODE).reverse().offset(1).limit(60);
+        let visited = newest.for_each(async |_tx, id, ticket| {
+            ticket.seat = id.cast_signed();
+            Ok(())
+        });
+        assert_eq!(visited.await?, 60);
+        let mut tickets = store.list(TICKETS).await?;
+        tickets.retain(|ticket| ticket.value.seat > 0);
+        assert!(tickets.iter().map(|ticket| ticket.value.seat).eq(1139..1199));
+
+        assert_eq!(store.list(BY_CODE).range("0100"..).delete().await?, 1100);
+        // Neither the name nor the value has the table's type.
+        store.put(Table::<u8>::new("tickets/").key("x"), &1).await?;
+        assert_eq!(store.list(TICKETS).after(9).delete().await?, 91);
+        assert_eq!(store.list(TICKETS).count().await?, 10);
+        assert_eq!(store.list(TICKETS).after(9).delete().await?, 0);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_the_rows_that_were_and_stay_in_the_range_are_visited() {
+    on_both(async |store| {
+        write(store, |tx| (0..120).for_each(|id| _ = tx.put(TICKETS.key(id), &bought("ann", 0))))
+            .await?;
+        let visited = store.list(BY_BUYER.within("ann")).for_each(async |tx, id, ticket| {
+            ticket.seat += 1;
+            if id == 0 {
+                // In this page, and in a later one.
+                for id in [1, 100] {
+                    tx.put(TICKETS.key(id), &bought("bob", 0));
+                    tx.delete(TICKETS.key(id + 1));
+                    tx.put(TICKETS.key(id + 200), &bought("ann", 0));
+                }
+            }
+            Ok(())
+        });
+        assert_eq!(visited.await?, 116);
+        assert_eq!(store.list(BY_BUYER.equal(("ann", 1))).count().await?, 116);
+        assert_eq!(store.list(BY_BUYER.equal(("ann", 0))).names().await?, [201, 300]);
+        assert_eq!(store.list(BY_BUYER.equal(("bob", 0))).names().await?, [1, 100]);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn pages_shrink_to_fit_and_rewrite_no_unchanged_row() -> Result<()> {
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    fill(&store, 60).await?;
+    let before = store.list(TICKETS).await?;
+    let text = &"x".repeat(100_000);
+    let copied = store.list(TICKETS).for_each(async |tx, id, _ticket| {
+        tx.insert(COPIES.key((id, 0)), text);
+        Ok(())
+    });
+    assert_eq!(copied.await?, 60);
+    assert_eq!(store.list(COPIES).count().await?, 60);
+    assert_eq!(store.list(TICKETS).await?, before);
+
+    let too_large = store.list(TICKETS).for_each(async |tx, id, _ticket| {
+        let copies = if id == 55 { 100 } else { 0 };
+        (0..copies).for_each(|copy| _ = tx.put(COPIES.key((id, copy)), text));
+        Ok(())
+    });
+    let error = too_large.await.unwrap_err();
+    assert_eq!((error.code(), error.rows_done()), (Code::BodyTooLarge, Some(55)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_error_says_how_far_it_got() {
+    on_both(async |store| {
+        fill(store, 120).await?;
+        for (failing, rows_done, outcome) in
+            [(3, 0, Outcome::NotApplied), (110, 100, Outcome::Unknown)]
+        {
+            let visited = store.list(TICKETS).for_each(async |_tx, id, ticket| {
+                *ticket = bought("ann", 0);
+                if id == failing { Err(Error::not_found()) } else { Ok(()) }
+            });
+            let error = visited.await.unwrap_err();
+            assert_eq!((error.code(), error.outcome()), (Code::NotFound, outcome));
+            assert!(
+                error.to_string().contains(&format!("after {rows_done} committed rows")),
+                "{error}"
+            );
+            assert_eq!(store.list(BY_BUYER).count().await?, rows_done);
+        }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn misuse_changes_nothing() -> Result<()> {
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    fill(&store, 1).await?;
+    let nested = store.transact(async |_tx| store.list(TICKETS).delete().await);
+    assert!(nested.await.unwrap_err().to_string().contains("within the closure of a transaction"));
+    let twice = store.list(TICKETS).for_each(async |tx, id, ticket| {
+        ticket.seat = 1;
+        tx.delete(TICKETS.key(id));
+        Ok(())
+    });
+    assert!(twice.await.unwrap_err().to_string().contains("Do only one of these"));
+    assert_eq!(store.get(TICKETS.key(0)).await?.unwrap().value, coded("0000"));
+    Ok(())
+}
+
+#[derive(Serialize, Deserialize)]
+struct Record {
+    account: u64,
+    value: u64,
+    /// The number of updates beside `for_each`.
+    updates: u64,
+}
+
+const ACCOUNTS: Table<(), u64> = Table::new("accounts/");
+const RECORDS: Table<Record, u64> = Table::new("records/");
+const BY_ACCOUNT: Index<Record, u64, (u64, u64)> = RECORDS.index(&["account", "value"]);
+const PURGE: Queue<u64> = Queue::new("purge");
+
+fn records_app() -> App {
+    empty_app().index(BY_ACCOUNT).worker(PURGE, 1, purge)
+}
+
+async fn purge(job: Job, account: u64) -> Result<()> {
+    job.store().list(BY_ACCOUNT.within(account)).delete().await?;
+    Ok(())
+}
+
+/// Creates records of the account 1, whose values are their names.
+async fn fill_records(store: &Store, count: u64) -> Result<()> {
+    for ids in Vec::from_iter(0..count).chunks(1000) {
+        let record = |value| Record { account: 1, value, updates: 0 };
+        write(store, |tx| ids.iter().for_each(|id| _ = tx.put(RECORDS.key(id), &record(*id))))
+            .await?;
+    }
+    Ok(())
+}
+
+/// Also shows that the future can be spawned, although its closure borrows.
+async fn add(store: Store, by: u64) -> Result<u64> {
+    let by = &by;
+    let records = store.list(BY_ACCOUNT.within(1));
+    records
+        .for_each(async |_tx, _id, record| {
+            record.value += by;
+            Ok(())
+        })
+        .await
+}
+
+#[tokio::test]
+#[ignore = "slow: needs 50,000 rows"]
+async fn each_value_grows_once_beside_concurrent_updates() -> Result<()> {
+    const ROWS: u64 = 50_000;
+    let cluster = start(3, records_app, &[]).await;
+    fill_records(&cluster.store(0), ROWS).await?;
+    let task = tokio::spawn(add(cluster.store(0), 1));
+    // Each update moves its row ahead in the index. They are dense, so that some meet a page.
+    let update_until_done = async |node: usize| -> Result<u64> {
+        let mut updates = 0;
+        while !task.is_finished() {
+            let key = RECORDS.key((updates * 37 + node as u64) % ROWS);
+            cluster
+                .store(node)
+                .update(key, |record| {
+                    let record = record.ok_or_else(Error::not_found)?;
+                    Ok(Record { value: record.value + ROWS, updates: record.updates + 1, ..record })
+                })
+                .await?;
+            updates += 1;
+        }
+        Ok(updates)
+    };
+    let updates: u64 =
+        join_all((0..3).map(update_until_done)).await.into_iter().sum::<Result<_>>()?;
+    assert_eq!(task.await.unwrap()?, ROWS);
+    let records = cluster.store(0).list(RECORDS).await?;
+    for record in &records {
+        assert_eq!(record.value.value, record.name + 1 + ROWS * record.value.updates);
+    }
+    assert_eq!(records.iter().map(|record| record.value.updates).sum::<u64>(), updates);
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: needs 200,000 rows"]
+async fn a_job_deletes_a_large_account_through_a_leader_kill() -> Result<()> {
+    const ROWS: u64 = 200_000;
+    let mut cluster = start(3, records_app, &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let store = cluster.store((leader + 1) % 3);
+    write(&store, |tx| (1..=2).for_each(|account| _ = tx.put(ACCOUNTS.key(account), &()))).await?;
+    fill_records(&store, ROWS).await?;
+
+    let is_done = AtomicBool::new(false);
+    let insert_until_done = async |account: u64| -> Result<u64> {
+        let mut inserted = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            let insert = store.transact(async |tx| -> Result<_> {
+                let exists = tx.get(ACCOUNTS.key(account)).await?.is_some();
+                if exists {
+                    let record = Record { account, value: inserted, updates: 0 };
+                    tx.insert(RECORDS.key(ROWS + 2 * inserted + account), &record);
+                }
+                Ok(u64::from(exists))
+            });
+            inserted += insert.await?;
+        }
+        Ok(inserted)
+    };
+    let count = async || store.list(BY_ACCOUNT.within(1)).count().await.unwrap();
+    let delete = async {
+        wait_until("a new record", async || count().await > ROWS).await;
+        let close = write(&store, |tx| {
+            tx.delete(ACCOUNTS.key(1));
+            _ = tx.enqueue(PURGE, &1);
+        });
+        close.await.unwrap();
+        wait_until("the first pages", async || count().await < ROWS - 10_000).await;
+        cluster.kill(leader);
+        // The job may have run there, and then waits for a spare voter.
+        cluster.restart(leader).await.unwrap();
+        loop {
+            let left = count().await;
+            if left == 0 {
+                break;
+            }
+            wait_until("more pages", async || count().await < left).await;
+        }
+        is_done.store(true, Ordering::Relaxed);
+    };
+    let (closed, open, ()) = tokio::join!(insert_until_done(1), insert_until_done(2), delete);
+    assert!(closed? > 0);
+    let open = open?;
+    assert_eq!(store.list(BY_ACCOUNT.within(2)).count().await?, open);
+    assert_eq!(store.list(RECORDS).count().await?, open);
+    Ok(())
+}
