@@ -10,6 +10,7 @@ pub mod failure;
 pub(crate) mod import;
 pub(crate) mod locked_command;
 pub mod output;
+pub(crate) mod paged_delete;
 pub(crate) mod private_files;
 pub(crate) mod program;
 pub(crate) mod scratch;

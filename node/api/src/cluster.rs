@@ -244,6 +244,10 @@ pub struct Member {
     /// Version of that application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application_version: Option<String>,
+    /// The prefixes of the tables that it declares, of those that the principal may read. Absent if the
+    /// member did not respond, has not started its application, or runs release 0.6.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tables: Option<Vec<String>>,
     /// The highest feature level that the member's binary supports, or null if unknown.
     pub level_max: Option<u16>,
     /// The Raft term.

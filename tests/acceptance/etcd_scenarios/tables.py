@@ -317,8 +317,23 @@ def prompt(shell):
         os.close(terminal)
 
 
+def drops(shell):
+    """a table is dropped with its indexes and its entry, and a prefix is deleted in pages"""
+    lines = "".join(f'{{"id":{it},"n":{it}}}\n' for it in range(2500))
+    for table in "event", "event_log":
+        shell.hearth("table", "import", table, "--primary-key=id", stdin=lines)
+    shell.hearth("index", "create", "event/:by:n", "--force")
+    ensure("with 2500 rows and 1 index?" in shell.hearth("table", "drop", "event", status=2), "no prompt")
+    ensure_equal("the result", [{"prefix": "event/", "rows": 2500, "indexes": 1}], shell.rows("table", "drop", "event", "--yes"))
+    tables = {it["name"]: it["rows"] for it in shell.request("GET", "/v1/tables").json()["items"]}
+    ensure_equal("the rows", [None, 2500], [tables.get("event"), tables["event_log"]])
+    ensure_equal("the keys", [], shell.request("GET", "/v1/kv?prefix=event/").json()["items"])
+    [deleted] = shell.rows("kv", "delete", "--prefix=event_log/", "--paged", "--yes")
+    ensure_equal("the deleted keys", 2500, deleted["deleted"])
+
+
 def check(sandbox, cluster):
     shell = Shell(sandbox, cluster)
-    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, snapshots, prompt:
+    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, snapshots, prompt, drops:
         test(shell)
         sandbox.passed(test.__doc__)

@@ -115,10 +115,14 @@ fn role_and_upgrade_cases() -> Cases {
     let to_n3 = transfer("n3", ["n3 voter", "n1 voter", "n2 voter"]);
     let upgraded = change_reply("upgrade", &THREE, &THREE);
     let outdated = rejection("level_too_low", "n2, n3: unreachable or running an older release");
-    let latest =
-        rejection("pointless_change", "the cluster is already at the latest feature level, 11");
+    let latest = |level| {
+        rejection(
+            "pointless_change",
+            &format!("the cluster is already at the latest feature level, {level}"),
+        )
+    };
     let with_next_level = |levels: [Option<u16>; 3]| status_reply(11, &levels, "host");
-    let with_old_leader = || vec![with_next_level([Some(11), Some(12), Some(12)]), latest.clone()];
+    let with_old_leader = || vec![with_next_level([Some(11), Some(12), Some(12)]), latest(11)];
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -140,9 +144,9 @@ fn role_and_upgrade_cases() -> Cases {
         ),
         ("upgrade", vec![with_next_level([Some(12); 3]), upgraded.clone()]),
         ("upgrade", vec![with_next_level([Some(12), Some(11), None]), outdated]),
-        ("upgrade -o json", vec![status_reply(11, &[Some(11)], "host"), latest.clone()]),
+        ("upgrade -o json", vec![status_reply(12, &[Some(12)], "host"), latest(12)]),
         ("upgrade --commit --yes", vec![with_next_level([Some(12); 3]), upgraded]),
-        ("upgrade --commit --yes", vec![status_reply(11, &LEVELS, "host"), latest.clone()]),
+        ("upgrade --commit --yes", vec![status_reply(12, &[Some(12); 3], "host"), latest(12)]),
         ("upgrade", with_old_leader()),
         ("upgrade --commit --yes", with_old_leader()),
         ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host")]),

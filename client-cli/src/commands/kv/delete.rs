@@ -7,6 +7,7 @@ use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
 use hearthdb_model::keys::QUEUE_PREFIX;
+use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
 use serde::Serialize;
 
 use super::format::format_key_count;
@@ -14,6 +15,7 @@ use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::paged_delete::{Deletion, delete_in_pages};
 use crate::support::text::shell_quote;
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
@@ -35,6 +37,9 @@ pub struct Delete {
     /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
+    /// Delete the prefix in pages, which is not atomic, but has no limit of 100,000 keys
+    #[arg(long, conflicts_with_all = ["key", "idempotency_key"])]
+    pub paged: bool,
     /// Delete the prefix even if the history cannot keep its keys for `hearth kv revert`
     #[arg(long, conflicts_with = "key")]
     pub no_undo: bool,
@@ -104,22 +109,39 @@ impl Delete {
         if !self.yes {
             confirm(&delete_prompt(prefix, client).await?)?;
         }
-        let result =
-            client.kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random())).await?;
+        let Deletion { keys, first_revision, last_revision: revision } = if self.paged {
+            delete_in_pages(client, prefix, output).await?
+        } else {
+            self.delete_atomically(prefix, client).await?
+        };
         output.json_or_line(
-            &DeletePrefixOutput { prefix, deleted: result.deleted, revision: result.revision },
-            &format!("deleted {}, revision {}", format_key_count(result.deleted), result.revision),
+            &DeletePrefixOutput { prefix, deleted: keys, revision },
+            &format!("deleted {}, revision {revision}", format_key_count(keys)),
         )?;
-        if is_undoable && result.deleted > 0 && !prefix.starts_with(QUEUE_PREFIX) {
+        if is_undoable && keys > 0 && !prefix.starts_with(QUEUE_PREFIX) {
             output.flush()?;
             output.note(&format!(
-                "to undo this delete: hearth kv revert {} --to {} --until {}",
+                "to undo this delete: hearth kv revert {} --to {} --until {revision}",
                 shell_quote(prefix),
-                result.revision.saturating_sub(1),
-                result.revision
+                first_revision.saturating_sub(1),
             ));
         }
         Ok(())
+    }
+
+    async fn delete_atomically(&self, prefix: &str, client: &Client) -> Result<Deletion, Failure> {
+        match client.kv_delete_prefix(prefix, Some(&self.idempotency.key_or_random())).await {
+            Ok(result) => Ok(Deletion {
+                keys: result.deleted,
+                first_revision: result.revision,
+                last_revision: result.revision,
+            }),
+            Err(error) if error.has_code(Code::PrefixTooLarge) => Err(Failure::Failed(format!(
+                "nothing was deleted: {prefix:?} has more than the {TRANSACTION_DELETED_KEYS_MAX} keys \
+                 that can be deleted atomically. Pass --paged"
+            ))),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 //! These commands and `hearth sql` share three steps: a `snapshot` supplies stored keys, `flat` turns
 //! them into `rows` of cells, and a `printer` writes those.
 
+mod drop;
 mod edit;
 mod export;
 mod find;
@@ -36,6 +37,8 @@ pub enum Table {
     Set(edit::Set),
     /// Delete one row
     Delete(edit::Delete),
+    /// Remove a table with its rows and indexes
+    Drop(drop::DropTable),
     /// Write rows from JSON lines, such as those of PostgreSQL's row_to_json
     Import(import::Import),
     /// Print all rows as CSV or JSON lines, for PostgreSQL, DuckDB or SQLite
@@ -55,6 +58,7 @@ impl Table {
             Self::Find(command) => command.run(&connection.client(output)?, output).await,
             Self::Set(command) => command.run(&connection.client(output)?, output).await,
             Self::Delete(command) => command.run(&connection.client(output)?, output).await,
+            Self::Drop(command) => command.run(&connection.client(output)?, output).await,
             Self::Import(command) => command.run(&connection.client(output)?, output).await,
             Self::Export(command) => command.run(connection, output).await,
         }

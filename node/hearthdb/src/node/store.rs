@@ -1,5 +1,6 @@
 //! Opens the store of a starting node.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -98,6 +99,15 @@ pub(super) fn publish_store(
                 }
                 table_scans::STALE_TOPIC => {
                     Ok(node.hosted.table_scans.is_stale().to_string().into())
+                }
+                table_scans::DECLARED_TOPIC => {
+                    // The setup may declare more.
+                    if health::setup_check(&node).is_some() {
+                        return Err("the application has not started".into());
+                    }
+                    let tables = node.hosted.tables.read();
+                    let prefixes = BTreeSet::from_iter(tables.iter().map(|table| &table.prefix));
+                    Ok(serde_json::json!(prefixes).to_string().into())
                 }
                 turns::TOPIC => scheduler.handle_member_request(&request).await,
                 backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),

@@ -18,6 +18,8 @@ use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 pub const TOPIC: &str = "table_scans";
 /// The topic of the query that returns a member's [`TableScans::is_stale`] in JSON.
 pub const STALE_TOPIC: &str = "stale_release";
+/// The topic of the query that returns the prefixes of a member's tables in JSON.
+pub const DECLARED_TOPIC: &str = "declared_tables";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest report of each backfill and row check.
@@ -144,6 +146,18 @@ pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
     let mut scans = Vec::from_iter(responses.into_iter().flatten().filter_map(parse).flatten());
     scans.sort_by_cached_key(|scan| (scan.subject(), scan.node.clone()));
     scans
+}
+
+/// Returns the prefixes of each member's tables, by its ID. One that is unreachable, or runs release 0.6.0,
+/// is missing.
+pub async fn query_declared_tables(store: &RaftStore) -> BTreeMap<u64, Vec<String>> {
+    let query = |(id, _)| async move {
+        let json =
+            store.query_member(id, DECLARED_TOPIC, Bytes::new(), QUERY_TIMEOUT).await.ok()?;
+        Some((id, serde_json::from_slice(&json).ok()?))
+    };
+    let tables = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
+    tables.into_iter().flatten().collect()
 }
 
 /// Returns the names of the members whose release is stale. One that is unreachable, or runs release

@@ -65,6 +65,10 @@ async fn the_newest_release_writes_the_catalog() -> Result<()> {
     cluster.upgrade(move || first().table(counters("c/"))).await.unwrap();
     assert_eq!(entry(&cluster, "users/").await, expected);
     assert_eq!(cluster.store(0).list(CATALOG).names().await?, ["a/1/", "b/", "users/"]);
+
+    // Unlike the catalog, the status has the tables of the release that runs.
+    let status = api(&cluster, 0).get_json("/v1/cluster").await.unwrap();
+    assert_eq!(status["members"][0]["tables"], json!(["a/", "b/", "c/", "users/"]));
     Ok(())
 }
 

@@ -42,11 +42,13 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let (status, mut table_scans, stale_release_nodes) = tokio::join!(
+    let (status, mut table_scans, stale_release_nodes, mut tables) = tokio::join!(
         collect_status(&caller.node),
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
+        table_scans::query_declared_tables(store),
     );
+    let mut status = status?;
     let may_read =
         |prefix| caller.authorize(Action::Read, "table", &KeyRange::prefix(prefix)).is_ok();
     // A scan counts rows and may name them, so it requires access to the whole table.
@@ -58,8 +60,12 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
             "see the node's log".clone_into(&mut failure.error);
         }
     }
+    for member in &mut status.members {
+        member.tables = tables.remove(&member.id);
+        member.tables.iter_mut().for_each(|tables| tables.retain(|table| may_read(table.clone())));
+    }
     let unready_indexes = indexes::unready(&caller, &store.unchecked_view());
-    Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_release_nodes, ..status? }))
+    Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_release_nodes, ..status }))
 }
 
 /// Returns the status without the indexes and the table scans, whose failures name keys.
@@ -153,6 +159,7 @@ fn to_member_json(
         version: report.map(|report| report.version.clone()),
         application,
         application_version,
+        tables: None,
         level_max: status.feature_level_max,
         term: report.map(|report| report.term),
         last_log_index: report.map(|report| report.last_log_index),

@@ -1,0 +1,105 @@
+//! `hearth table drop`
+
+use hearth_client::client::Client;
+use hearth_client::cluster::Member;
+use hearth_client::kv::{Consistency, DeleteOptions};
+use hearth_client::tables::{TableList, TableSummary};
+use hearthdb_api::tables::{CATALOG_PREFIX, OWN_PREFIX, is_inside};
+use serde_json::json;
+
+use super::require_table;
+use crate::support::confirm::confirm;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+use crate::support::paged_delete::delete_in_pages;
+use crate::support::text::{format_count, shell_quote};
+
+/// Removes a table of any size.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Removes the indexes, the rows in pages, and then the entry in the catalog. It is \
+        not atomic; if it is interrupted, repeat it. It refuses a table that the application on a member \
+        declares. To keep a copy, run `hearth table export` first.\n\n\
+        With -o json: {\"prefix\",\"rows\",\"indexes\"}."
+)]
+pub struct DropTable {
+    /// Name or prefix of the table
+    table: String,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    yes: bool,
+    /// Proceed although a member cannot tell which tables it declares
+    #[arg(long)]
+    force: bool,
+}
+
+impl DropTable {
+    /// Checks that the table is unused, asks for confirmation, and removes it.
+    pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let tables = client.tables(Consistency::Linearizable).await?;
+        let table = require_table(&tables, &self.table)?;
+        let TableSummary { name, prefix, .. } = table;
+        let members = client.cluster().await?.members;
+        self.check_unused(table, &tables, &members)
+            .map_err(|reason| Failure::Failed(format!("{name} was not dropped: {reason}")))?;
+        let indexes = table.indexes.len();
+        let describe = |rows| {
+            let noun = if indexes == 1 { "index" } else { "indexes" };
+            format!("{} and {indexes} {noun}", format_count(rows, "row"))
+        };
+        if !self.yes {
+            confirm(&format!("Drop {name}, with {}?", describe(table.rows)))?;
+        }
+        // Only an admin may drop an index, so any other principal fails before it has deleted a row.
+        for index in &table.indexes {
+            client.drop_index(&index.name).await?;
+        }
+        let deletion = delete_in_pages(client, prefix, output).await;
+        if deletion.is_err() && !table.is_declared {
+            let prefix = shell_quote(prefix);
+            output.note(&format!("{name} is no longer listed, so run `hearth kv delete --prefix {prefix} --paged` instead"));
+        }
+        let rows = deletion?.keys;
+        // The entry goes last, so that the command can be repeated.
+        client.kv_delete(&format!("{CATALOG_PREFIX}{prefix}"), &DeleteOptions::default()).await?;
+        output.json_or_line(
+            &json!({"prefix": prefix, "rows": rows, "indexes": indexes}),
+            &format!("dropped {name}, with {}", describe(rows)),
+        )
+    }
+
+    fn check_unused(
+        &self,
+        table: &TableSummary,
+        tables: &TableList,
+        members: &[Member],
+    ) -> Result<(), String> {
+        let overlaps =
+            |other: &str| other.starts_with(&table.prefix) || table.prefix.starts_with(other);
+        if overlaps(OWN_PREFIX) {
+            return Err(format!(
+                "it has Hearth's own rows under {OWN_PREFIX}. For jobs, use `hearth queue`"
+            ));
+        }
+        for Member { name, tables: declared, .. } in members {
+            if let Some(prefix) = declared.iter().flatten().find(|prefix| overlaps(prefix)) {
+                return Err(format!(
+                    "the application on {name} declares {prefix}. Deploy a release without it on every \
+                     node first"
+                ));
+            }
+        }
+        if let Some(inner) =
+            tables.items.iter().find(|other| is_inside(&other.prefix, &table.prefix))
+        {
+            return Err(format!("it contains the table {}. Drop that first", inner.prefix));
+        }
+        match members.iter().find(|member| member.tables.is_none() && !member.awaited) {
+            Some(Member { name, .. }) if !self.force => Err(format!(
+                "{name} may declare it, but is unreachable, has not started its application, or runs \
+                 Hearth 0.6.0. Correct that, or pass --force"
+            )),
+            _ => Ok(()),
+        }
+    }
+}
