@@ -21,6 +21,9 @@ pub const LEVEL_10: u16 = 10;
 /// of a job pass on a full store.
 pub const LEVEL_11: u16 = 11;
 
+/// Adds transactions with more than 4,096 conditions and operations.
+pub const LEVEL_12: u16 = 12;
+
 /// The oldest level at which this build serves, which is that of the previous release. A log may
 /// begin at a lower level, so the state machine still applies the entries of every level.
 pub const LEVEL_OLDEST: u16 = LEVEL_11;
@@ -35,4 +38,4 @@ pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.6.0, one rele
     this version";
 
 /// The newest level that this build supports.
-pub const LEVEL_LATEST: u16 = LEVEL_11;
+pub const LEVEL_LATEST: u16 = LEVEL_12;

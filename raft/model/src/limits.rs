@@ -19,11 +19,11 @@ pub const RESERVED_PREFIX: &[u8] = crate::keys::INTERNAL_KEY_PREFIX.as_bytes();
 /// Maximum length of an idempotency key.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Maximum number of keys and ranges that a closure transaction reads, if it also writes.
-pub const TRANSACTION_READS_MAX: usize = 1000;
+pub const TRANSACTION_READS_MAX: usize = 10_000;
 /// Maximum number of keys and ranges that it writes.
-pub const TRANSACTION_WRITES_MAX: usize = 1000;
+pub const TRANSACTION_WRITES_MAX: usize = 10_000;
 /// Maximum size of the keys and values in its commit. In Base64, they fit into an HTTP request.
-pub const TRANSACTION_BYTES_MAX: usize = 2 << 20;
+pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 /// Maximum number of keys in the ranges that it deletes.
 pub const TRANSACTION_DELETED_KEYS_MAX: u64 = 100_000;
 /// Maximum size of the entries that one of its attempts reads.

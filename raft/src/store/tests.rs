@@ -54,7 +54,6 @@ async fn upgrade_raises_feature_level_durably() {
         RaftStore::open(options, listener, &Registry::new()).await.unwrap()
     };
 
-    // While no level is newer than `LEVEL_OLDEST`, this store refuses reads, but it still leads.
     let store = open().await;
     let wait = store.router.raft.wait(Some(TIMEOUT));
     wait.applied_index_at_least(last_applied.map(|id| id.index + 1), "elected").await.unwrap();

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use hearthdb_model::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
 use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 
 use super::to_range;
 use crate::txn::{Condition, Range, Unchanged};
 
+/// Maximum number and size of the conditions in one request, which a node of 0.6.0 accepts too.
+const CONDITIONS_MAX: usize = 1000;
+const CONDITIONS_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a byte of text in JSON.
 const JSON_BYTES_PER_BYTE: usize = 6;
 
@@ -59,8 +61,7 @@ impl ReadSet {
         let (mut requests, mut request, mut bytes) = (Vec::new(), Vec::new(), 0);
         for (number, condition) in ranges.chain(missing).chain(existing).enumerate() {
             let added_bytes = text_bytes(&condition) * JSON_BYTES_PER_BYTE;
-            if request.len() == TRANSACTION_READS_MAX || bytes + added_bytes > TRANSACTION_BYTES_MAX
-            {
+            if request.len() == CONDITIONS_MAX || bytes + added_bytes > CONDITIONS_BYTES_MAX {
                 if number < self.ranges.len() + self.missing_keys.len() {
                     return None;
                 }

@@ -31,7 +31,7 @@ start and end) and the revision and count of its listing. The operations are put
 delete_range (a range), get (key), touch (key, ttl) and add \
 (key, optional by, default 1; optional ttl for a new key; optional min and max; the value is a \
 decimal 64-bit integer). Each operation sees the effects of earlier \
-ones. The limit is 1,000 operations and 1,000 conditions.
+ones. The limit is 10,000 operations and 10,000 conditions.
 
 The command succeeds even if `else` was applied. With -o json: {\"succeeded\",\"revision\",\
 \"results\":[{\"op\",\"key\",…}]}, with values in base64.")]

@@ -298,7 +298,7 @@ async fn a_response_names_no_key_and_the_log_does() {
     const TEXT: Key<String> = Key::new("sessions/s3cret");
     let too_large = async |store: Store| {
         let write = async |tx: &hearth::Transaction| {
-            (0..3).for_each(|name| _ = tx.put(BY_NUMBER.key(name), &"x".repeat(1 << 20)));
+            (0..5).for_each(|name| _ = tx.put(BY_NUMBER.key(name), &"x".repeat(1 << 20)));
             Ok::<_, Error>(())
         };
         store.transact(write).await

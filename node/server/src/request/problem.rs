@@ -11,6 +11,8 @@ pub use hearthdb_api::error::{Code, Outcome, ProblemDetails};
 use hearthdb_api::tokens::redact;
 use hearthdb_raft::{ChangeError, ReadError, Risk, WatchError, WriteError};
 use hearthdb_state::command::index::IndexViolation;
+use hearthdb_state::command::level::LEVEL_OLDEST;
+use hearthdb_state::command::op::{TXN_TOTAL_OPS_MAX, Txn};
 use hearthdb_state::command::reply::Rejection;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::indexes::query::IndexState;
@@ -247,6 +249,20 @@ impl From<WriteError> for Problem {
         }
         problem
     }
+}
+
+/// Fails if `txn` is too large for a cluster at this feature `level`.
+pub fn check_txn_size(txn: &Txn, level: u16) -> Result<(), Problem> {
+    let required = txn.level_for_size();
+    if required <= level.max(LEVEL_OLDEST) {
+        return Ok(());
+    }
+    let detail = format!(
+        "the transaction has {} reads and writes; the limit is {TXN_TOTAL_OPS_MAX} below feature level \
+         {required}. Upgrade every member, and run `hearth cluster upgrade --commit`",
+        txn.total_ops()
+    );
+    Err(Problem::new(Code::BodyTooLarge, detail))
 }
 
 impl From<&IndexViolation> for Problem {

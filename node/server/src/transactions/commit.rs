@@ -1,5 +1,6 @@
 //! Commits an attempt: checks its writes, and sends them in one command with its read set.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -11,7 +12,7 @@ use hearthdb_store::backend::{Commit, CommitOutcome, Operation};
 
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
-use crate::request::problem::{Code, Outcome, Problem};
+use crate::request::problem::{Code, Outcome, Problem, check_txn_size};
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::convert::{to_range, to_txn_op};
 use crate::transactions::local_store::WriteKind;
@@ -19,6 +20,9 @@ use crate::transactions::read_set::{read_keys_of, to_conditions};
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::view::Freshness;
 use crate::transactions::{once, setup};
+
+/// With this ratio of their costs, a commit is a bulk request for its reads from about 1,000 on.
+const READS_PER_WRITE: usize = 8;
 
 pub(super) async fn commit(
     attempt: LocalAttempt,
@@ -71,11 +75,22 @@ async fn check_and_send(
 
 /// Returns a busy key that `commit` both reads and writes. Two such commits would conflict.
 fn busy_key(scheduler: &Scheduler, commit: &Commit) -> Option<String> {
-    let is_written = |key: &str| {
-        commit.operations.iter().any(|operation| written_keys(operation).contains(key.as_bytes()))
-    };
-    let mut read = commit.reads.keys.iter().map(|(key, _)| key);
-    read.find(|key| scheduler.is_busy(key) && is_written(key)).cloned()
+    let mut busy =
+        commit.reads.keys.iter().map(|(key, _)| key).filter(|key| scheduler.is_busy(key));
+    let first = busy.next()?;
+    let mut keys = HashSet::new();
+    let mut ranges = Vec::new();
+    for operation in &commit.operations {
+        match operation {
+            Operation::Put { key, .. } | Operation::Delete { key } | Operation::Add { key, .. } => {
+                _ = keys.insert(key)
+            }
+            Operation::DeleteRange(range) => ranges.push(range),
+        }
+    }
+    let is_written =
+        |key: &&String| keys.contains(key) || ranges.iter().any(|range| range.contains(key));
+    std::iter::once(first).chain(busy).find(is_written).cloned()
 }
 
 /// Fails unless the principal may make every write. New jobs are written as the application.
@@ -129,6 +144,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         then: operations.into_iter().map(to_txn_op).collect(),
         or_else: Vec::new(),
     };
+    let level = view.feature_level();
     drop((view, permit));
     caller.pace(cost).await?;
     let in_flight = &store.scheduler.once_records;
@@ -136,6 +152,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         Some(key) => once::add_record(in_flight, &caller, &mut txn, key, once_record).await?,
         None => None,
     };
+    check_txn_size(&txn, level)?;
     match store.send(caller, Op::Txn(txn), kind, slot, read_keys).await {
         Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
         Ok(_) => Ok(CommitOutcome::Committed),
@@ -170,7 +187,8 @@ fn cost(commit: &Commit) -> Cost {
         Operation::Put { value, .. } => Cost::of_bytes(value.len()).0,
         _ => 1,
     });
-    Cost(costs.sum())
+    let reads = commit.reads.keys.len() + commit.reads.ranges.len();
+    Cost(costs.sum()).max(Cost(reads / READS_PER_WRITE))
 }
 
 #[cfg(test)]

@@ -26,7 +26,7 @@ const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 14;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=15;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=16;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -344,15 +344,15 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 14, supported_max: 15 });
+        let unsupported = Rejected(Version { supported_min: 14, supported_max: 16 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
-            (append(7, "n1", 2), Accepted { version: 15 }),
+            (append(7, "n1", 2), Accepted { version: 16 }),
             (versions(13, 14), Accepted { version: 14 }),
-            (versions(10, 16), Accepted { version: 15 }),
+            (versions(10, 17), Accepted { version: 16 }),
             (versions(12, 13), unsupported.clone()),
-            (versions(16, 16), unsupported.clone()),
+            (versions(17, 17), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
@@ -365,7 +365,7 @@ mod tests {
 
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
-        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 15 });
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 16 });
         assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 
@@ -392,7 +392,7 @@ mod tests {
     #[test]
     fn golden_bytes() {
         let handshake = HandshakeV1::new(Channel::Forward, 1 << 8, 1, "a", 2);
-        let handshake = HandshakeV1 { version_min: 12, ..handshake };
+        let handshake = HandshakeV1 { version_min: 12, version_max: 15, ..handshake };
         let mut expected = b"\x01HEARTHPR\x0c\0\x0f\0\x02\0\0\0\0\x01".to_vec();
         expected.extend([0; 14]);
         expected.extend(b"\x01\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0a\x02\0\0\0\0\0\0\0");

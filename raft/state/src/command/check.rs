@@ -18,12 +18,13 @@ use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
 use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::{LEVEL_12, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, Condition, EXPIRE_KEYS_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX,
-    Idempotency, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX,
-    LOCK_VALUE_BYTES_MAX, Op, Precondition, Predicate, SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS,
-    SESSION_TTL_MS_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp, is_valid_session_id,
+    Idempotency, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_TXN_TOTAL_OPS_MAX,
+    LARGE_VALUE_BYTES_MAX, LOCK_PERMITS_MAX, LOCK_VALUE_BYTES_MAX, Op, Precondition, Predicate,
+    SESSION_METADATA_BYTES_MAX, SESSION_TTL_MS, SESSION_TTL_MS_MAX, TXN_TOTAL_OPS_MAX, Txn, TxnOp,
+    is_valid_session_id,
 };
 use crate::command::principal::Submitter;
 use crate::command::query::{KeyValue, Operand, RangeQuery};
@@ -88,6 +89,7 @@ impl Command {
         let op: OpV1<'_> = codec::decode("command", op).map_err(undecodable("operation"))?;
         let (level, op) = (op.required_level(), op.into_op(self.bytes()));
         op.check()?;
+        let level = if let Op::Txn(txn) = &op { level.max(txn.level_for_size()) } else { level };
         Ok((level, self.with_contents(context, idempotency, op)))
     }
 }
@@ -180,7 +182,7 @@ impl Op {
             }
             Self::DeletePrefix { prefix } => check_text("prefix", prefix, KEY_BYTES_MAX),
             Self::Txn(txn) => {
-                check_max("operations and conditions", txn.total_ops(), TXN_TOTAL_OPS_MAX)?;
+                check_max("operations and conditions", txn.total_ops(), LARGE_TXN_TOTAL_OPS_MAX)?;
                 txn.check()
             }
             Self::Import { revision_min, revision_max, puts, deletes } => {
@@ -246,12 +248,17 @@ impl Op {
 
 impl Txn {
     /// Returns the number of conditions and operations at all levels.
-    fn total_ops(&self) -> usize {
+    pub fn total_ops(&self) -> usize {
         let ops = self.then.iter().chain(&self.or_else).map(|op| match op {
             TxnOp::Txn(nested) => 1 + nested.total_ops(),
             _ => 1,
         });
         self.conditions.len() + ops.sum::<usize>()
+    }
+
+    /// Returns the feature level that a transaction of this size requires.
+    pub fn level_for_size(&self) -> u16 {
+        if self.total_ops() > TXN_TOTAL_OPS_MAX { LEVEL_12 } else { LEVEL_OLDEST }
     }
 
     /// Decoding has already limited the depth.
@@ -563,7 +570,9 @@ mod tests {
             (sized(128, 127, "a"), "level 11"),
             (sized(129, 0, "a"), "level 11"),
             (sized(0, 128, "a"), "level 11"),
-            (sized(0, 4096, "a"), "operations and conditions: 4097 exceeds the limit of 4096"),
+            (sized(0, 4095, "a"), "level 11"),
+            (sized(0, 4096, "a"), "level 12"),
+            (sized(0, 20_480, "a"), "operations and conditions: 20481 exceeds the limit of 20480"),
             (sized(0, 2, ""), "then[2].key: must not be empty"),
             (has_version("k"), "level 11"),
             (has_version(""), "if[0].key: must not be empty"),

@@ -21,10 +21,13 @@ pub const LARGE_TXN_READ_BYTES_MAX: u64 = 24 << 20;
 /// Maximum age, in years.
 pub const AGE_YEARS_MAX: u8 = 150;
 /// Maximum number of a batch's operations that the HTTP API combines into one transaction.
-/// The leader enforces only [`TXN_TOTAL_OPS_MAX`].
+/// The leader enforces only [`LARGE_TXN_TOTAL_OPS_MAX`].
 pub const TXN_OPS_MAX: usize = 128;
-/// Maximum number of conditions and operations of a transaction and all those within it.
+/// Maximum number of conditions and operations of a transaction and all those within it, in the etcd API
+/// and below feature level 12.
 pub const TXN_TOTAL_OPS_MAX: usize = 4096;
+/// The same from level 12 on: 10,000 reads and 10,000 writes, and room for what a commit adds to them.
+pub const LARGE_TXN_TOTAL_OPS_MAX: usize = 20_480;
 /// Maximum number of keys that one [`Op::Import`] puts and deletes.
 pub const IMPORT_KEYS_MAX: usize = 1000;
 /// Maximum imported revision or version. Later ones stay exact as JSON numbers.

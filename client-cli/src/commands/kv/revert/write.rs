@@ -16,7 +16,6 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_api::changes::REVERT_KEY;
-use hearthdb_model::limits::TRANSACTION_WRITES_MAX;
 
 use super::plan::{Direction, Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;
@@ -25,8 +24,8 @@ use crate::support::failure::Failure;
 use crate::support::import::{progress_bar, without_idempotency_key};
 use crate::support::output::Output;
 
-/// Maximum number of keys in a request. Two operations are for [`REVERT_KEY`].
-const KEYS_MAX: usize = TRANSACTION_WRITES_MAX - 2;
+/// Maximum number of keys in a request. With two operations for [`REVERT_KEY`], a node of 0.6.0 accepts it too.
+const KEYS_MAX: usize = 998;
 /// Maximum number of steps in a request, and the size of the list that names them, in Base64.
 const STEPS_MAX: usize = 2000;
 const STEP_LIST_BYTES_MAX: usize = 96 * STEPS_MAX;

@@ -143,8 +143,8 @@ async fn the_limit_of_writes_does_not_depend_on_the_waiting_jobs() {
     let postpone = |jobs: u64| {
         write(&store, move |tx| (0..jobs).for_each(|id| tx.enqueue(JOBS, &id).key(id).delay(HOUR)))
     };
-    assert_fails(postpone(334).await, Code::BodyTooLarge, "1002 writes");
+    assert_fails(postpone(3334).await, Code::BodyTooLarge, "10002 writes");
     for _ in 0..2 {
-        postpone(333).await.unwrap();
+        postpone(3333).await.unwrap();
     }
 }

@@ -13,7 +13,7 @@ use crate::{empty_app, start};
 const MARKER: Key<i64> = Key::new("marker");
 const TEXTS: Table<String> = Table::new("");
 
-on_both!(writes);
+on_both!(writes, largest);
 
 /// Runs `rest` after a valid write, which must not be applied.
 async fn refused<T>(store: &Store, rest: impl AsyncFn(&Transaction) -> Result<T>) -> Result<()> {
@@ -33,8 +33,12 @@ async fn writes(store: Store) -> Result<()> {
     }
     store.put(TEXTS.key("text"), "a").await?;
     let cases: [(Writes, _, _); 7] = [
-        (|tx| (0..1000_u64).for_each(|row| tx.add(ROWS.key(row), 1)), Code::BodyTooLarge, "1000"),
-        (|tx| put_texts(tx, &["a", "b"], 1 << 20), Code::BodyTooLarge, "2097152"),
+        (
+            |tx| (0..10_000_u64).for_each(|row| tx.add(ROWS.key(row), 1)),
+            Code::BodyTooLarge,
+            "10000",
+        ),
+        (|tx| put_texts(tx, &["a", "b", "c", "d"], 1 << 20), Code::BodyTooLarge, "4194304"),
         (|tx| put_texts(tx, &["a"], 1536 << 10), Code::BodyTooLarge, "1572864"),
         (|tx| put_texts(tx, &[""], 1), Code::InvalidKey, "empty"),
         (|tx| tx.put(ROWS.key(0), &0).ttl(Duration::ZERO), Code::InvalidParameter, "ttl"),
@@ -49,7 +53,20 @@ async fn writes(store: Store) -> Result<()> {
         assert_fails(result.await, code, text);
         assert_eq!(store.list(TEXTS).names().await?, ["text"]);
     }
-    write(&store, |tx| put_texts(tx, &["a", "b"], (1 << 20) - 100)).await
+    write(&store, |tx| put_texts(tx, &["a", "b", "c", "d"], (1 << 20) - 100)).await
+}
+
+/// Has 10,000 reads, 10,000 writes, and nearly 4 MiB.
+async fn largest(store: Store) -> Result<()> {
+    let text = "x".repeat(400);
+    let insert = |tx: &Transaction| {
+        (0..10_000).for_each(|it| {
+            tx.insert(TEXTS.key(format!("{it:08}")), &text).ttl(Duration::from_secs(3600))
+        });
+    };
+    write(&store, insert).await?;
+    assert_eq!(store.list(TEXTS).count().await?, 10_000);
+    Ok(())
 }
 
 /// On a busy machine, this many remote reads could exceed the time limit.
@@ -64,13 +81,13 @@ async fn reads() -> Result<()> {
         Ok(())
     };
     assert_fails(
-        refused(&store, async |tx| read(tx, 1001).await).await,
+        refused(&store, async |tx| read(tx, 10_001).await).await,
         Code::BodyTooLarge,
-        "1000",
+        "10000",
     );
-    store.transact(async |tx| read(tx, 1001).await).await?;
+    store.transact(async |tx| read(tx, 10_001).await).await?;
     let largest = store.transact(async |tx| {
-        read(tx, 1000).await.map(|()| (0..1000_u64).for_each(|it| _ = tx.put(ROWS.key(it), &0)))
+        read(tx, 10_000).await.map(|()| (0..10_000_u64).for_each(|it| _ = tx.put(ROWS.key(it), &0)))
     });
     largest.await
 }

@@ -67,7 +67,7 @@ pub(crate) struct PositionQuery {
 pub(crate) struct IndexQuery {
     /// The conditions that must all hold at the revision of the page.
     #[serde(default, rename = "if")]
-    #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 1000))]
+    #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 10000))]
     conditions: Conditions,
 }
 
@@ -80,7 +80,7 @@ pub(crate) struct IndexQuery {
 #[cfg_attr(test, utoipa::path(
     post, path = "/v1/indexes/{index}", tag = "indexes", operation_id = "index_query",
     params(IndexPath, PositionQuery, ValueEncoding),
-    request_body(content = IndexQuery, description = "At most 4 MiB"),
+    request_body(content = IndexQuery, description = "At most 8 MiB"),
     responses((status = 200, description = "A page of rows", body = KeyPage<'static>), QueryErrors),
 ))]
 pub(crate) async fn query(

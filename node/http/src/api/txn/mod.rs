@@ -10,11 +10,13 @@ use axum::Extension;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use hearthdb_api::txn::{KeyValue, TxnOpResult, TxnResponse};
+use hearthdb_model::level::LEVEL_OLDEST;
+use hearthdb_model::limits::TRANSACTION_BYTES_MAX;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::audit::deleted_ranges;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::pacer::Cost;
-use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::problem::{Code, Problem, check_txn_size};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{CACHED_READ_BYTES_MAX, Op, TXN_READ_BYTES_MAX, Txn, TxnOp};
 use hearthdb_state::command::reply::{Reply, TxnError, TxnResult};
@@ -32,8 +34,8 @@ use crate::extract::{RequestHead, session};
 use crate::openapi::errors;
 use crate::response::AuditObject;
 
-/// Maximum size of a transaction's request body.
-pub(crate) const BODY_BYTES_MAX: usize = 4 * 1024 * 1024;
+/// Maximum size of a transaction's request body. It fits the largest commit of a remote store, in Base64 and JSON.
+pub(crate) const BODY_BYTES_MAX: usize = 2 * TRANSACTION_BYTES_MAX;
 /// Memory for one operation and its result, excluding the key and the value.
 pub(crate) const OPERATION_BYTES: usize = 1024;
 /// Memory for one condition, excluding the key and the value.
@@ -53,7 +55,7 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
 #[cfg_attr(test, utoipa::path(
     post, path = "/v1/txn", tag = "keys", operation_id = "txn_apply",
     params(ValueEncoding, WriteHeaders),
-    request_body(content = TxnRequest, description = "At most 4 MiB"),
+    request_body(content = TxnRequest, description = "At most 8 MiB"),
     responses(
         (status = 200, description = "The transaction was applied", body = TxnResponse),
         ApplyErrors
@@ -71,6 +73,9 @@ pub(crate) async fn apply(
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
     let (txn, keys) = request::parse(&bytes)?;
     authorize(&caller, &txn, &keys).await?;
+    if txn.level_for_size() > LEVEL_OLDEST {
+        check_txn_size(&txn, caller.linearizable_view().await?.feature_level())?;
+    }
     let mut options = WriteOptions::new(&head)?;
 
     let operations = || txn.then.iter().chain(&txn.or_else);

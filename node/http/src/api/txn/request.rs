@@ -16,22 +16,22 @@ use crate::extract::path;
 /// The field `if` of a request.
 pub(crate) type Conditions = BoundedList<TxnCondition, TRANSACTION_READS_MAX>;
 
-/// A transaction. `then` and `else` may have at most 1,000 operations in total.
+/// A transaction. `then` and `else` may have at most 10,000 operations in total.
 #[derive(Debug, Deserialize)]
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(crate) struct TxnRequest {
     /// The conditions that must all hold for `then` to be applied. An empty list always holds.
     #[serde(default, rename = "if")]
-    #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 1000))]
+    #[cfg_attr(test, schema(value_type = Vec<TxnCondition>, max_items = 10000))]
     conditions: Conditions,
     /// The operations applied, in order, if all conditions hold.
     #[serde(default)]
-    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 1000))]
+    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 10000))]
     then: BoundedList<TxnOperation, TRANSACTION_WRITES_MAX>,
     /// The operations applied, in order, if any condition does not hold.
     #[serde(default, rename = "else")]
-    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 1000))]
+    #[cfg_attr(test, schema(value_type = Vec<TxnOperation>, max_items = 10000))]
     or_else: BoundedList<TxnOperation, TRANSACTION_WRITES_MAX>,
 }
 
@@ -206,7 +206,8 @@ mod tests {
 
     #[test]
     fn limits_number_of_operations() {
-        let many = format!(r#"{{"then":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 1001].join(","));
-        assert_fails(parse(many.as_bytes()), "then and else: 1001 entries; the limit is 1000");
+        let many =
+            format!(r#"{{"then":[{}]}}"#, vec![r#"{"op":"get","key":"k"}"#; 10_001].join(","));
+        assert_fails(parse(many.as_bytes()), "then and else: 10001 entries; the limit is 10000");
     }
 }

@@ -228,11 +228,11 @@ fn validation_bounds_depth_and_size() {
     check(nest(TXN_DEPTH_MAX)).unwrap();
 
     let longest = |bytes| read(KeyRange::single("k".repeat(bytes)), None);
-    let wide = |count| vec![nested(vec![], vec![longest(1024); 127], vec![]); count];
-    check(wide(32)).unwrap();
+    let wide = |count| vec![nested(vec![], vec![longest(1); 127], vec![]); count];
+    assert_eq!([32, 33].map(|count| check(wide(count)).unwrap().0), [11, 12]);
     assert_eq!(
-        check(wide(33)).unwrap_err(),
-        "operations and conditions: 4224 exceeds the limit of 4096"
+        check(wide(161)).unwrap_err(),
+        "operations and conditions: 20608 exceeds the limit of 20480"
     );
     assert_eq!(
         check(vec![nested(vec![], vec![], vec![longest(16385)])]).unwrap_err(),
