@@ -27,7 +27,7 @@
 //! | require the cluster's credentials | [`Role`], [`Principal`] |
 //! | read, write and watch | [`Store`], [`Table`], [`Id`] |
 //! | read and write several keys together | [`Store::transact`], [`Transaction`] |
-//! | keep a page up to date | [`Store::live`], [`sse`] |
+//! | keep a page up to date | [`Store::live`], [`Store::live_shared`], [`sse`] |
 //! | read without a round trip to the leader | [`LocalReads`], [`Store::current`] |
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
@@ -85,13 +85,13 @@ pub use context::Context;
 pub use dev::DevCluster;
 pub use error::{NodeError, NodeErrorKind};
 pub use hearthdb_http::application::{
-    LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role, TrackPosition,
-    label_route, sse,
+    LiveResult, LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role,
+    TrackPosition, label_route, live_script, sse,
 };
 pub use hearthdb_store::{
     Argument, Blob, Bounds, Code, Column, ColumnType, Composite, Entry, Error, Event, Events, Id,
-    Index, Key, Name, NamePart, NamePrefix, Outcome, QueryResult, Queue, Result, Store, Table,
-    ToName, Transaction,
+    Index, Key, Name, NamePart, NamePrefix, Outcome, QueryFn, QueryResult, Queue, Result,
+    SharedResult, Store, Table, ToName, Transaction,
 };
 pub use jobs::schedule::slots::Schedule;
 pub use jobs::worker::job::Job;

@@ -57,6 +57,17 @@ pub struct StreamLimits {
     pub heartbeat_interval: Duration,
 }
 
+/// The resources of a node from which its streams get a part.
+#[derive(Debug, Clone, Copy)]
+pub struct StreamResources {
+    /// The setting `http.connections_max`.
+    pub connections_max: usize,
+    /// The setting `app.connections_max`, if the application has its own listener.
+    pub app_connections_max: Option<usize>,
+    /// The setting `http.buffer_bytes_max`.
+    pub buffer_bytes_max: usize,
+}
+
 /// The initial flow-control window of an HTTP/2 stream: the data that a client can send per round
 /// trip, and before it is read.
 pub const STREAM_WINDOW_BYTES: u32 = 64 * 1024;

@@ -1,22 +1,26 @@
 //! The untyped operations that a [`Store`](crate::Store) needs. Their arguments are within the
 //! limits of [`hearthdb_model::limits`].
 //!
-//! This module also re-exports what a node needs of `index`, although that module uses the backend.
+//! This module also re-exports what a node needs of `index` and `transaction`, although they use the backend.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use hearthdb_api::cluster::ClusterClock;
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 pub use crate::error::UnloggedError;
 pub use crate::index::declaration::Declaration;
 pub use crate::index::violations::Violations;
 pub use crate::range::KeyRange;
 pub use crate::sequenced_key::SequencedKey;
+pub use crate::transaction::shared_query::SharedQueries;
 use crate::{Code, Entry, Error, Event, Result};
 
 /// The media type of every value that is put.
@@ -72,11 +76,72 @@ pub trait Backend: Send + Sync {
 
 /// The runs of a live query.
 pub trait Subscription: Send {
-    /// Begins a run. Returns its attempt, which is never committed or confirmed, and the revision of
-    /// its snapshot. The first snapshot is linearizable, and none is older than the one before.
-    fn begin(&mut self) -> BoxFuture<'_, Result<(Box<dyn Attempt>, u64)>>;
+    /// Begins a run. The first snapshot is linearizable, and none is older than the one before. A rerun
+    /// waits for its [`Turn`].
+    fn begin(&mut self) -> BoxFuture<'_, Result<Run>>;
     /// Waits until the `reads` of the last run are no longer valid.
     fn changed<'a>(&'a mut self, reads: &'a ReadSet) -> BoxFuture<'a, Result<()>>;
+    /// Makes this the subscription of a shared query. It needs no further round trip to the leader.
+    fn join(&mut self) -> BoxFuture<'_, Result<Sharing>>;
+    /// Checks whether another subscription's run, which made `reads` at `revision`, can be the first
+    /// result of this one. If so, returns a revision that is linearizable and has that result.
+    fn confirm<'a>(
+        &'a mut self,
+        reads: &'a ReadSet,
+        revision: u64,
+    ) -> BoxFuture<'a, Result<Option<u64>>>;
+    /// Returns a copy that makes the reruns of a shared query, and counts towards no limit.
+    fn fork(&self) -> Result<Box<dyn Subscription>>;
+    /// Waits until a subscriber of a shared query may send a result.
+    fn wait_for_turn(&self) -> BoxFuture<'static, Turn>;
+}
+
+/// One run of a live query.
+#[expect(missing_debug_implementations, reason = "an attempt has none")]
+pub struct Run {
+    /// The attempt, which is never committed or confirmed.
+    pub attempt: Box<dyn Attempt>,
+    /// The position of its snapshot.
+    pub position: WirePosition,
+    /// `None` for the first run, which is part of a request.
+    pub turn: Option<Turn>,
+}
+
+/// The permission to work for a live query. It ends when this is dropped, or when the node's time for it
+/// is over and no upgrade of `permit` exists.
+#[derive(Debug)]
+pub struct Turn {
+    /// To be upgraded during each poll of the work.
+    pub permit: Weak<OwnedSemaphorePermit>,
+    /// Tells the node when it is dropped.
+    pub end: oneshot::Sender<()>,
+}
+
+/// The place of a shared query in its node.
+#[derive(Debug)]
+pub struct Sharing {
+    /// The node's shared queries.
+    pub queries: Arc<SharedQueries>,
+    /// Equal for subscriptions that always have the same permissions.
+    pub authorization: String,
+    /// The runtime for the reruns.
+    pub runtime: Handle,
+}
+
+/// A revision of a cluster. Its text is `REVISION-CLUSTER`, as 12 and 8 hexadecimal digits. Clients keep
+/// that through deployments, so the format is frozen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub struct WirePosition {
+    /// The revision.
+    pub revision: u64,
+    /// Random bits of the cluster's ID.
+    pub cluster: u32,
+}
+
+impl fmt::Display for WirePosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:012x}-{:08x}", self.revision, self.cluster)
+    }
 }
 
 /// The retry state of a transaction, from which a backend schedules its next attempt.

@@ -55,6 +55,7 @@ pub use schema::table::Column;
 pub use selection::{ByName, ByValue, Selection};
 pub use transaction::enqueue::Enqueue;
 pub use transaction::live::QueryResult;
+pub use transaction::shared_query::{QueryFn, SharedResult};
 pub use transaction::{Transaction, TransactionPut};
 pub use watch::{Events, Watch};
 pub use write::{Add, Delete, Insert, Put};

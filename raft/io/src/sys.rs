@@ -8,12 +8,13 @@
 
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
-use socket2::Socket;
+use socket2::{SockRef, Socket};
 
 #[cfg(not(any(target_os = "linux", target_os = "macos")))]
 compile_error!("Hearth supports only Linux and macOS");
@@ -100,6 +101,19 @@ pub(crate) fn lower_thread_priority() -> io::Result<()> {
         0 => Ok(()),
         errno => Err(io::Error::from_raw_os_error(errno)),
     }
+}
+
+/// Makes writes wait while the kernel has `bytes` that it has not sent yet. Data in flight does not count,
+/// so this does not limit the throughput.
+#[cfg(target_os = "linux")]
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    SockRef::from(socket).set_tcp_notsent_lowat(bytes)
+}
+
+/// Limits the send buffer to four times `bytes`, because it also has the data in flight.
+#[cfg(target_os = "macos")]
+pub fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
+    SockRef::from(socket).set_send_buffer_size(4 * bytes as usize)
 }
 
 /// Drops the connection when sent data stays unacknowledged for `timeout`.

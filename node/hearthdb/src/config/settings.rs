@@ -489,7 +489,8 @@ keys! {
         pub idempotency_keys_max: Option<u64>,
 
         /// Maximum total number of open watches, live queries, election streams and requests waiting
-        /// for a lock. Further requests get 429. Keep it well below http_connections_max
+        /// for a lock. Those over HTTP also have at most 7/8 of their listener's connections. Further
+        /// requests get 429
         #[arg(default_value_t = 16_384, value_name = "N")]
         pub watch_streams_max: usize,
         /// Send a heartbeat on a watch stream that has been idle for this long

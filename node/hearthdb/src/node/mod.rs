@@ -25,6 +25,7 @@ use hearthdb_http::routes;
 use hearthdb_monitoring::logs::recent::RecentLogs;
 use hearthdb_monitoring::registry;
 use hearthdb_raft::{CloseError, RaftStore};
+use hearthdb_server::limits::StreamResources;
 use hearthdb_server::request::access::AccessControl;
 use hearthdb_server::request::diagnostics::Diagnostics;
 use hearthdb_server::request::node_state::{Hosting, NodeState, Telemetry, Timeouts};
@@ -349,7 +350,12 @@ fn new_state(
     let registry = host.registry.clone();
     let hosting =
         Hosting { runtime: host.application.clone(), is_compute_only: options.is_compute_only };
-    let streams = Streams::register(options.stream_limits, &registry)?;
+    let resources = StreamResources {
+        connections_max: options.connections_max,
+        app_connections_max: options.app.listen.as_ref().map(|_| options.app.connections_max),
+        buffer_bytes_max: options.admission.buffer_bytes_max,
+    };
+    let streams = Streams::register(options.stream_limits, resources, &registry)?;
     let diagnostics = Diagnostics::new(
         Arc::clone(&host.recent_logs),
         options.redacted_toml.clone(),

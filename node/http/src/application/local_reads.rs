@@ -1,7 +1,4 @@
 //! The layer that lets handlers read without asking the leader, and the client's position on the wire.
-//!
-//! A position is `REVISION-CLUSTER`, as 12 and 8 hexadecimal digits. Clients keep it through
-//! deployments, so the format is frozen.
 
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -12,7 +9,8 @@ use axum::http::{HeaderMap, HeaderValue};
 use axum::response::{IntoResponse, Response};
 use futures_util::future::BoxFuture;
 use hearthdb_api::headers::HEARTH_POSITION;
-use hearthdb_server::transactions::position::Position;
+use hearthdb_server::transactions::position::{self, Position};
+use hearthdb_store::backend::WirePosition;
 use tower::{Layer, Service};
 
 use crate::application::Exchange;
@@ -130,8 +128,7 @@ where
 
 /// Returns random bits of the cluster's ID, once the store is open.
 fn cluster_tag(exchange: &Exchange) -> Option<u32> {
-    let store = exchange.connection.server.node.store.get()?;
-    u32::try_from(store.identity().cluster_id >> 96).ok()
+    Some(position::cluster_tag(exchange.connection.server.node.store.get()?))
 }
 
 /// Returns the highest revision in the headers and cookies, or 0 if there is none.
@@ -167,7 +164,7 @@ fn add_position(headers: &mut HeaderMap, position: &Position, claimed: u64, clus
     } else {
         &[]
     };
-    let text = format!("{revision:012x}-{cluster:08x}");
+    let text = WirePosition { revision, cluster }.to_string();
     let cookies =
         cookies.iter().map(|name| (SET_COOKIE, format!("{name}={text}; {COOKIE_ATTRIBUTES}")));
     for (name, value) in cookies.chain([(HEARTH_POSITION, text.clone())]) {

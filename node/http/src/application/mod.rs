@@ -34,6 +34,7 @@ use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::request_id::request_id;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
+use hearthdb_server::request::streams::IsStream;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::backend::UnloggedError;
 use hearthdb_store::{Code, Error};
@@ -41,7 +42,7 @@ pub use local_reads::{LocalReads, TrackPosition};
 pub use once::{Once, OnceHandle};
 use parking_lot::Mutex;
 pub use role::{Principal, RequireRole, Role};
-pub use sse::sse;
+pub use sse::{LiveResult, live_script, sse};
 use tower::Service;
 use tower::layer::layer_fn;
 use tracing::{Instrument, Span};
@@ -145,6 +146,9 @@ impl Exchange {
         let Ok(mut response) =
             handled.unwrap_or_else(|_| Ok(Error::internal("it panicked").into_response()));
 
+        if response.extensions().get::<IsStream>().is_some() {
+            self.connection.limit_unsent_data();
+        }
         let route = self.route.lock().take();
         let route = label(route.as_ref());
         if let Some(error) = response.extensions_mut().remove::<UnloggedError>() {

@@ -4,12 +4,16 @@
 //! There are two timeouts, and neither limits the application. The headers of an HTTP/1 request must
 //! arrive within the header timeout. And a connection that waits only for its client must move some
 //! data within the idle timeout. Both count the ticks of one timer, so a request sets no timer.
+//!
+//! A [stream](IsStream) is treated differently in two ways. Its next event is not requested while the
+//! socket is full, so a slow client gets the latest result instead of a backlog. And a stopping node does
+//! not wait for a client that has stopped reading it.
 
 use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -27,12 +31,16 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::futures::OwnedNotified;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::unconstrained;
 
+use crate::connections::STREAM_STOP_GRACE;
 use crate::connections::connection::Connection;
 use crate::connections::stream::preface::HTTP2_PREFACE;
+use crate::connections::stream::transport::ClientStream;
 use crate::limits::BUFFER_BYTES;
+use crate::request::streams::IsStream;
 
 /// Number of ticks in the shorter timeout. A timeout takes effect up to one tick late.
 const TICKS_PER_TIMEOUT: u32 = 4;
@@ -50,6 +58,10 @@ pub(super) struct Activity {
     connection: Arc<Connection>,
     /// Number of handlers and bodies that exist.
     parts: AtomicU32,
+    /// Number of those that are streams.
+    streams: AtomicU32,
+    /// Wakes the streams when the socket takes data again.
+    writable: Arc<Notify>,
     /// Number of requests that wait for the application. If there is none, the connection waits only
     /// for its client.
     awaited: AtomicI32,
@@ -77,12 +89,17 @@ impl Activity {
     fn is_idle(&self) -> bool {
         self.parts.load(Relaxed) == 0 && self.awaited.load(Relaxed) == 0
     }
+
+    /// Returns whether nothing is left to do but to send streams, for which the client is awaited.
+    fn has_only_unread_streams(&self) -> bool {
+        self.parts.load(Relaxed) == self.streams.load(Relaxed) && self.awaited.load(Relaxed) == 0
+    }
 }
 
 /// Serves a connection until it ends, is upgraded or times out, or until `stop` becomes true and its
 /// requests have completed.
 pub(super) async fn serve(
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    stream: impl ClientStream + Send + 'static,
     connection: Arc<Connection>,
     mut stop: watch::Receiver<bool>,
 ) -> Result<(), BoxError> {
@@ -92,6 +109,8 @@ pub(super) async fn serve(
     let activity = Arc::new(Activity {
         connection,
         parts: 0.into(),
+        streams: 0.into(),
+        writable: Arc::default(),
         awaited: 0.into(),
         idle_ticks: 0.into(),
         header_ticks: 0.into(),
@@ -114,11 +133,18 @@ pub(super) async fn serve(
             && activity.is_evicted.load(Relaxed)
             && activity.is_http2.load(Relaxed)
             && activity.is_idle();
+        let is_draining_streams =
+            is_closing && activity.connection.is_stream.load(Relaxed) && *stop.borrow();
+        let pause = match (is_leaving, is_draining_streams) {
+            (true, _) => EVICTION_GRACE,
+            (_, true) => STREAM_STOP_GRACE,
+            _ => tick,
+        };
         let event = async {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop), if !is_closing => true,
                 () = activity.eviction.notified(), if !is_closing => true,
-                () = tokio::time::sleep(if is_leaving { EVICTION_GRACE } else { tick }) => false,
+                () = tokio::time::sleep(pause) => false,
             }
         };
         // The set polls the event only when it was woken, which saves a shared lock per request.
@@ -134,6 +160,12 @@ pub(super) async fn serve(
             || (has_partial_headers && activity.is_evicted.load(Relaxed))
         {
             return Err("it was evicted, because app.connections_max was reached".into());
+        }
+        if is_draining_streams {
+            if activity.has_only_unread_streams() {
+                return Err("the client did not read its stream".into());
+            }
+            continue;
         }
         let ticks =
             activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
@@ -194,6 +226,14 @@ async fn handle(
         // Closing the connection later could race with the client's next request.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
+    let is_stream = response.extensions().get::<IsStream>().is_some();
+    // On HTTP/2, the streams of earlier requests may continue.
+    if is_stream || !is_http2 {
+        connection.set_streaming(is_stream);
+    }
+    if is_stream {
+        part.mark_as_stream();
+    }
     part.set_weight(0);
     Ok(response.map(|body| TrackedBody { body, part, pending_weight: 1 }))
 }
@@ -224,13 +264,45 @@ struct Part {
     /// The sum of the weights of its request, if that has two parts.
     total: Option<Arc<AtomicI32>>,
     permit: Option<OwnedSemaphorePermit>,
+    is_stream: bool,
+    /// Set while a stream waits for the socket.
+    writable: Option<Pin<Box<OwnedNotified>>>,
 }
 
 impl Part {
     fn new(activity: &Arc<Activity>) -> Self {
         activity.parts.fetch_add(1, Relaxed);
         activity.header_ticks.store(0, Relaxed);
-        Self { activity: Arc::clone(activity), weight: 0, total: None, permit: None }
+        Self {
+            activity: Arc::clone(activity),
+            weight: 0,
+            total: None,
+            permit: None,
+            is_stream: false,
+            writable: None,
+        }
+    }
+
+    fn mark_as_stream(&mut self) {
+        self.is_stream = true;
+        self.activity.streams.fetch_add(1, Relaxed);
+    }
+
+    /// Waits until the socket has taken the earlier data of the connection.
+    fn poll_writable(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Activity { connection, writable, .. } = &*self.activity;
+        while connection.is_stalled.load(SeqCst) {
+            match &mut self.writable {
+                // The flag is read again, because the notification may have come before this.
+                None => self.writable = Some(Box::pin(Arc::clone(writable).notified_owned())),
+                Some(notified) => {
+                    ready!(notified.as_mut().poll(cx));
+                    self.writable = None;
+                }
+            }
+        }
+        self.writable = None;
+        Poll::Ready(())
     }
 
     /// Returns the second part of this request.
@@ -256,6 +328,9 @@ impl Drop for Part {
     fn drop(&mut self) {
         self.set_weight(0);
         self.activity.parts.fetch_sub(1, Relaxed);
+        if self.is_stream {
+            self.activity.streams.fetch_sub(1, Relaxed);
+        }
     }
 }
 
@@ -275,6 +350,10 @@ impl<B: HttpBody + Unpin> HttpBody for TrackedBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<B::Data>, B::Error>>> {
         let Self { body, part, pending_weight } = self.get_mut();
+        // Only between two frames: a query that has begun to run must be polled to its end.
+        if part.is_stream && part.weight == 0 {
+            ready!(part.poll_writable(cx));
+        }
         let frame = Pin::new(body).poll_frame(cx);
         part.set_weight(if frame.is_pending() { *pending_weight } else { 0 });
         frame
@@ -315,7 +394,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
+impl<S: ClientStream> AsyncWrite for TrackedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -331,13 +410,17 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     ) -> Poll<io::Result<usize>> {
         // Pipelined headers may have arrived, but the previous response is not complete.
         self.activity.header_ticks.store(0, Relaxed);
-        let written = ready!(match slices {
+        self.activity.connection.prepare_write(self.stream.socket())?;
+        let written = match slices {
             // send(2) is cheaper than writev(2).
             [bytes] => Pin::new(&mut self.stream).poll_write(cx, bytes),
             _ => Pin::new(&mut self.stream).poll_write_vectored(cx, slices),
-        });
-        self.activity.idle_ticks.store(0, Relaxed);
-        Poll::Ready(written)
+        };
+        match written {
+            Poll::Ready(_) => self.activity.idle_ticks.store(0, Relaxed),
+            Poll::Pending => self.activity.connection.is_stalled.store(true, SeqCst),
+        }
+        written
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -345,7 +428,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        let is_stalled = &self.activity.connection.is_stalled;
+        if flushed.is_pending() != is_stalled.load(Relaxed) {
+            is_stalled.store(flushed.is_pending(), SeqCst);
+            self.activity.writable.notify_waiters();
+        }
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

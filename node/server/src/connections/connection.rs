@@ -1,6 +1,7 @@
 //! State shared by the stream, requests and responses of one client connection.
 
 use std::convert::Infallible;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -14,6 +15,7 @@ use axum::response::Response;
 use axum::routing::future::RouteFuture;
 use hearthdb_state::state::policy::Action;
 use parking_lot::Mutex;
+use tokio::net::TcpStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tower::Service;
@@ -35,6 +37,9 @@ const PRESSURE_FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const PRESSURE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout for gRPC clients, which open many connections at startup and keep them.
 const GRPC_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+/// Maximum data of a live query that waits in the kernel. By default, Linux takes up to 4 MiB, with which a
+/// client on a weak link would be minutes behind.
+const UNSENT_BYTES_MAX: u32 = 16 * 1024;
 
 /// Position of a connection in the request-response cycle.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,11 +75,15 @@ pub struct Connection {
     /// Unread body of the current request.
     unread_body: Arc<UnreadBodySlot>,
     had_request: AtomicBool,
-    /// Whether the current response is a watch stream.
+    /// Whether the current response is a stream. On HTTP/2 to `app.listen`, whether any has been.
     pub(super) is_stream: AtomicBool,
+    /// Whether data waits because the socket is full.
+    pub(super) is_stalled: AtomicBool,
     /// Whether the request in progress must end when its client disconnects, although nothing is
     /// being written: a lock wait, or a stream without heartbeats.
     pub(super) is_long_poll: AtomicBool,
+    /// Whether the socket has yet to get [`UNSENT_BYTES_MAX`].
+    needs_unsent_limit: AtomicBool,
     pub throttle: Throttle,
     secrets: SecretCache,
     /// The store of the last request to the application.
@@ -107,7 +116,9 @@ impl Connection {
             unread_body: Arc::default(),
             had_request: AtomicBool::default(),
             is_stream: AtomicBool::default(),
+            is_stalled: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
+            needs_unsent_limit: AtomicBool::default(),
             throttle: Throttle::new(),
             secrets: SecretCache::default(),
             public_store: Mutex::default(),
@@ -178,8 +189,22 @@ impl Connection {
         self.is_long_poll.store(true, Ordering::Relaxed);
     }
 
+    /// Keeps the kernel from buffering results that newer ones would replace, from the next write on.
+    pub fn limit_unsent_data(&self) {
+        self.needs_unsent_limit.store(true, Ordering::Relaxed);
+    }
+
+    /// Applies [`Connection::limit_unsent_data`]. Only the task of the connection has its `socket`.
+    pub(super) fn prepare_write(&self, socket: &TcpStream) -> io::Result<()> {
+        if self.needs_unsent_limit.load(Ordering::Relaxed) {
+            self.needs_unsent_limit.store(false, Ordering::Relaxed);
+            hearthdb_io::sys::limit_unsent_bytes(socket, UNSENT_BYTES_MAX)?;
+        }
+        Ok(())
+    }
+
     /// Logs a TLS handshake that failed because of the client's certificate.
-    pub(super) fn audit_handshake(&self, error: &std::io::Error) {
+    pub(super) fn audit_handshake(&self, error: &io::Error) {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
         if let Some(rustls::Error::InvalidCertificate(cause)) = cause {
             let reason = match cause {
@@ -245,6 +270,11 @@ impl Connection {
     /// Records whether the response about to be sent is a watch stream.
     pub(super) fn set_streaming(&self, is_stream: bool) {
         self.is_stream.store(is_stream, Ordering::Relaxed);
+    }
+
+    /// Returns whether the current response is a stream that waits for its client to read.
+    pub(super) fn has_stalled_stream(&self) -> bool {
+        self.is_stream.load(Ordering::Relaxed) && self.is_stalled.load(Ordering::Relaxed)
     }
 
     pub(super) fn set_phase(&self, phase: Phase) {

@@ -28,6 +28,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use crate::connections::STREAM_STOP_GRACE;
 use crate::connections::authority_repair::AuthorityRepair;
 use crate::connections::body::{DrainLimits, RequestBody, UnreadBodySlot};
 use crate::connections::connection::Connection;
@@ -140,7 +141,10 @@ where
     let mut closing_since = None;
     loop {
         let now = Instant::now();
-        let wake_at = match activity.pending_event(connection.server.limits.write_timeout) {
+        let write_timeout = server.limits.write_timeout;
+        let is_stopping = *stop.borrow() && !is_grpc;
+        let stream_timeout = if is_stopping { STREAM_STOP_GRACE } else { write_timeout };
+        let wake_at = match activity.pending_event(write_timeout, stream_timeout) {
             PendingEvent::WriteProgress { deadline, .. } if deadline <= now && may_stall() => {
                 now + TIMEOUT_CHECK_INTERVAL
             }
@@ -322,11 +326,12 @@ impl ActivityTracker {
 
     /// Returns the event that the connection is waiting for. A response may stall for
     /// `write_timeout`.
-    fn pending_event(&self, write_timeout: Duration) -> PendingEvent {
+    fn pending_event(&self, write_timeout: Duration, stream_timeout: Duration) -> PendingEvent {
         let state = self.state();
         match state.chunks.values().min_by_key(|chunk| chunk.last_read_at) {
             Some(oldest) => PendingEvent::WriteProgress {
-                deadline: oldest.last_read_at + write_timeout,
+                deadline: oldest.last_read_at
+                    + if oldest.is_stream { stream_timeout } else { write_timeout },
                 is_stream: oldest.is_stream,
             },
             // A handler is still running. Handlers have their own timeouts.

@@ -7,6 +7,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
@@ -22,7 +23,7 @@ use crate::connections::connection::Connection;
 use crate::connections::pause_detector::{PauseDetector, ReadDelay};
 use crate::connections::stream::HttpStream;
 use crate::connections::stream::transport::ClientStream;
-use crate::connections::{Server, application, http1, http2};
+use crate::connections::{STREAM_STOP_GRACE, Server, application, http1, http2};
 use crate::limits::BUFFER_BYTES;
 use crate::limits::RequestLimits;
 use crate::security::https::HttpsAcceptor;
@@ -228,26 +229,34 @@ where
         // Boxed because this future is larger than that of HTTP/1, which most connections use.
         return Ok(Box::pin(http2::serve(stream, connection, stop)).await?);
     }
-    let service = service_fn(move |request| http1::handle(Arc::clone(&connection), request));
-    let connection_future = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
-    Ok(serve_until(pin!(connection_future), |it| it.graceful_shutdown(), stop).await?)
+    let service = service_fn(|request| http1::handle(Arc::clone(&connection), request));
+    let served = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
+    let is_stalled = || connection.has_stalled_stream();
+    let result = serve_until(pin!(served), |it| it.graceful_shutdown(), stop, is_stalled).await;
+    Ok(result.context("the client did not read its stream")??)
 }
 
 /// Serves a connection until it closes, or until `stop` becomes true and the current request has
-/// completed.
+/// completed. Returns `None` if it then `is_stalled`.
 async fn serve_until<C: Future>(
     mut connection: Pin<&mut C>,
     shut_down: fn(Pin<&mut C>),
     mut stop: watch::Receiver<bool>,
-) -> C::Output {
+    is_stalled: impl Fn() -> bool,
+) -> Option<C::Output> {
     tokio::select! {
         // Poll the connection first. hyper closes immediately if it is shut down before it has read
         // anything, but protocol detection may already have buffered the first request.
         biased;
-        result = connection.as_mut() => return result,
+        result = connection.as_mut() => return Some(result),
         _ = stop.wait_for(|stop| *stop) => shut_down(connection.as_mut()),
     }
-    connection.await
+    loop {
+        let result = tokio::time::timeout(STREAM_STOP_GRACE, connection.as_mut()).await.ok();
+        if result.is_some() || is_stalled() {
+            return result;
+        }
+    }
 }
 
 /// The kernel's queue of established connections that have not been accepted yet.
@@ -311,7 +320,8 @@ mod tests {
             service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
         let connection = pin!(Builder::new().serve_connection(TokioIo::new(server), service));
         let (_stop, stopped) = watch::channel(true);
-        serve_until(connection, |it| it.graceful_shutdown(), stopped).await.unwrap();
+        let served = serve_until(connection, |it| it.graceful_shutdown(), stopped, || false);
+        served.await.unwrap().unwrap();
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("yes"), "{response:?}");

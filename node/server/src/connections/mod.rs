@@ -56,6 +56,10 @@ use crate::request::rejections::Limit;
 use crate::security::https::HttpsAcceptor;
 use crate::transactions::scheduler::Scheduler;
 
+/// Time for which a stopping node waits for a client that does not read its stream. The client would
+/// only learn that it has to reconnect.
+const STREAM_STOP_GRACE: Duration = Duration::from_millis(250);
+
 /// State shared by all connections of one listener.
 pub struct Server {
     pub node: Arc<NodeState>,

@@ -22,10 +22,12 @@ macro_rules! limits {
 }
 
 limits! {
+    AppConnections   "app.connections_max"
     CpuWaiting       "compute.cpu.queue_max"
     ProgramsWaiting  "compute.local_program.queue_max"
     BufferBytes      "http.buffer_bytes_max"
     BulkShare        "http.bulk_share_percent"
+    Connections      "http.connections_max"
     Headers          "http.headers_max"
     Reads            "http.reads_max"
     UriBytes         "http.uri_bytes_max"

@@ -1,19 +1,40 @@
-//! Admission control and metrics for watch streams.
+//! Admission control and metrics for watches, live queries and other requests that stay open.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use hearthdb_monitoring::metrics::{counter_vec, gauge};
 use prometheus::{IntCounter, IntGauge, Registry};
 
-use crate::limits::StreamLimits;
+use crate::limits::{StreamLimits, StreamResources};
 use crate::request::budget::{Budget, Permit};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
+
+/// Streams leave a listener's connections divided by this to other requests.
+const FREE_CONNECTIONS_DIVISOR: usize = 8;
+/// An event up to this size is part of the memory of its connection.
+const UNCHARGED_EVENT_BYTES_MAX: usize = 32 * 1024;
+/// The granularity of [`EventBuffers`].
+const EVENT_UNIT_BYTES: usize = 1024;
+
+/// The listener whose connection a stream occupies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Listener {
+    /// That of Hearth's API.
+    Api,
+    /// That of the application's routes, which may be the same.
+    Application,
+}
 
 /// Limits the number of open streams and records stream metrics.
 pub struct Streams {
     limits: StreamLimits,
     budget: Budget,
+    api_connections: Budget,
+    app_connections: Option<Budget>,
+    pub(crate) event_buffers: EventBuffers,
     open_streams: IntGauge,
     /// Streams dropped because events were compacted before the client received them.
     overflows: IntCounter,
@@ -34,7 +55,11 @@ pub const INTERRUPTED_EVENT: &str = concat!(
 pub struct IsStream;
 
 impl Streams {
-    pub fn register(limits: StreamLimits, registry: &Registry) -> Result<Self, prometheus::Error> {
+    pub fn register(
+        limits: StreamLimits,
+        resources: StreamResources,
+        registry: &Registry,
+    ) -> Result<Self, prometheus::Error> {
         let open = gauge(
             registry,
             "hearth_watch_streams",
@@ -48,9 +73,15 @@ impl Streams {
              data for http.write_timeout).",
             &["reason"],
         )?;
+        let for_streams =
+            |connections| Budget::new(connections - connections / FREE_CONNECTIONS_DIVISOR);
+        let event_units = resources.buffer_bytes_max / 2 / EVENT_UNIT_BYTES;
         Ok(Self {
             limits,
             budget: Budget::new(limits.streams_max),
+            api_connections: for_streams(resources.connections_max),
+            app_connections: resources.app_connections_max.map(for_streams),
+            event_buffers: EventBuffers(Arc::new(Budget::new(event_units.max(1)))),
             open_streams: open,
             overflows: dropped.with_label_values(&["overflow"]),
             write_timeouts: dropped.with_label_values(&["write_timeout"]),
@@ -76,7 +107,7 @@ impl Streams {
         self.limits.heartbeat_interval
     }
 
-    /// Acquires a permit for a new stream.
+    /// Acquires a permit for a stream that needs no connection of its own, such as one in gRPC.
     pub fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
         let Some(permit) = self.budget.try_acquire(principal, 1) else {
             let detail = format!(
@@ -87,7 +118,68 @@ impl Streams {
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
         self.open_streams.inc();
-        Ok(StreamPermit { open_streams: self.open_streams.clone(), _permit: permit })
+        Ok(StreamPermit {
+            open_streams: self.open_streams.clone(),
+            _permit: permit,
+            connection: None,
+        })
+    }
+
+    /// Acquires a permit for a stream that occupies a connection of `listener`.
+    pub fn acquire_on(
+        &self,
+        listener: Listener,
+        principal: Option<&str>,
+    ) -> Result<StreamPermit, Problem> {
+        let (connections, limit) = match &self.app_connections {
+            Some(budget) if listener == Listener::Application => (budget, Limit::AppConnections),
+            _ => (&self.api_connections, Limit::Connections),
+        };
+        let mut permit = self.acquire(principal)?;
+        permit.connection = connections.try_acquire(principal, 1);
+        if permit.connection.is_none() {
+            let detail = format!(
+                "the limit of {} connections for streams and lock waits has been reached. Use \
+                 another node, or raise {}",
+                connections.limit(principal),
+                limit.key()
+            );
+            return Err(Problem::new(Code::Overloaded, detail).with_limit(limit));
+        }
+        Ok(permit)
+    }
+}
+
+/// The memory for large results of live queries that their clients have not read yet. It is apart from
+/// the [buffers](crate::request::buffers) of requests, so that subscribers cannot starve those.
+#[derive(Clone)]
+pub struct EventBuffers(Arc<Budget>);
+
+impl EventBuffers {
+    /// Charges `event` until the result and all its clones are dropped.
+    pub fn charge(&self, mut event: Vec<u8>) -> Result<Bytes, Problem> {
+        struct Charged(Vec<u8>, #[expect(dead_code, reason = "it is only dropped")] Permit);
+
+        impl AsRef<[u8]> for Charged {
+            fn as_ref(&self) -> &[u8] {
+                &self.0
+            }
+        }
+
+        if event.len() <= UNCHARGED_EVENT_BYTES_MAX {
+            return Ok(event.into());
+        }
+        let Some(permit) = self.0.try_acquire(None, event.len().div_ceil(EVENT_UNIT_BYTES)) else {
+            let detail = format!(
+                "a result of {} bytes does not fit beside those that subscribers have not read yet; \
+                 the limit is {} bytes. Retry later, or raise http.buffer_bytes_max",
+                event.len(),
+                self.0.limit(None) * EVENT_UNIT_BYTES
+            );
+            return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes));
+        };
+        event.shrink_to_fit();
+        Ok(Bytes::from_owner(Charged(event, permit)))
     }
 }
 
@@ -95,6 +187,7 @@ impl Streams {
 pub struct StreamPermit {
     open_streams: IntGauge,
     _permit: Permit,
+    connection: Option<Permit>,
 }
 
 impl Drop for StreamPermit {

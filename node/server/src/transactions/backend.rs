@@ -10,7 +10,7 @@ use hearthdb_monitoring::traces;
 use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
-    ReadSet, Subscription, UnnamedEntry, Write, Written,
+    ReadSet, Run, Sharing, Subscription, Turn, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Result};
 use tracing::Span;
@@ -63,16 +63,32 @@ impl Backend for LocalStore {
 }
 
 impl Subscription for LocalSubscription {
-    fn begin(&mut self) -> BoxFuture<'_, Result<(Box<dyn Attempt>, u64)>> {
-        Box::pin(async move {
-            let attempt = self.begin().await?;
-            let revision = attempt.view.revision();
-            Ok((Box::new(attempt) as Box<dyn Attempt>, revision))
-        })
+    fn begin(&mut self) -> BoxFuture<'_, Result<Run>> {
+        Box::pin(async move { Ok(self.begin().await?) })
     }
 
     fn changed<'a>(&'a mut self, reads: &'a ReadSet) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { Ok(self.changed(reads).await?) })
+    }
+
+    fn join(&mut self) -> BoxFuture<'_, Result<Sharing>> {
+        Box::pin(async move { Ok(self.join().await?) })
+    }
+
+    fn confirm<'a>(
+        &'a mut self,
+        reads: &'a ReadSet,
+        revision: u64,
+    ) -> BoxFuture<'a, Result<Option<u64>>> {
+        Box::pin(async move { Ok(self.confirm(reads, revision).await?) })
+    }
+
+    fn fork(&self) -> Result<Box<dyn Subscription>> {
+        Ok(Box::new(self.fork()?))
+    }
+
+    fn wait_for_turn(&self) -> BoxFuture<'static, Turn> {
+        self.wait_for_turn()
     }
 }
 

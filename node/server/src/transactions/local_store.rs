@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use hearthdb_state::command::context::Fence;
+use hearthdb_state::command::principal::APPLICATION_PRINCIPAL;
 use hearthdb_state::state::contents::State;
 use hearthdb_store::Store;
 use hearthdb_store::backend::Written;
@@ -11,6 +12,7 @@ use hearthdb_store::backend::Written;
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;
 use crate::request::problem::{Code, Outcome, Problem};
+use crate::request::streams::{EventBuffers, Listener, StreamPermit};
 use crate::transactions::position::Position;
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::setup;
@@ -147,6 +149,23 @@ impl LocalStore {
         if let Some(position) = self.position() {
             position.record_read(revision);
         }
+    }
+
+    /// Admits a watch or a live query. Unless it is the application's own, it occupies a connection.
+    pub(super) fn stream_permit(&self, caller: &Caller) -> Result<StreamPermit, Problem> {
+        let streams = &caller.node.streams;
+        let principal = caller.principal_name();
+        let is_in_handler = HANDLER_STORE.try_with(|_| ()).is_ok();
+        if principal == Some(APPLICATION_PRINCIPAL) && !is_in_handler {
+            return streams.acquire(principal);
+        }
+        streams.acquire_on(Listener::Application, principal)
+    }
+
+    /// Returns the memory for events of the node whose handler calls this.
+    pub fn event_buffers_of_handler() -> Option<EventBuffers> {
+        let node = HANDLER_STORE.try_with(|store| store.scheduler.node.upgrade()).ok()??;
+        Some(node.streams.event_buffers.clone())
     }
 
     pub(super) fn check_fence(&self, view: &State) -> Result<(), Problem> {

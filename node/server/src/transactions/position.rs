@@ -8,6 +8,14 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use hearthdb_raft::RaftStore;
+
+/// Returns the bits of the cluster's ID that a position has on the wire.
+pub fn cluster_tag(store: &RaftStore) -> u32 {
+    let [a, b, c, d, ..] = store.identity().cluster_id.to_be_bytes();
+    u32::from_be_bytes([a, b, c, d])
+}
+
 /// The position of the client of one request.
 pub struct Position {
     /// The revision that the client claims, until a linearizable read or a write has superseded it.

@@ -74,6 +74,11 @@ impl LocalStore {
         let Some(store) = caller.node.store.get().filter(|_| revision != Position::UNKNOWN) else {
             return Ok(None);
         };
-        Ok(store.recent_view(revision).await?.inspect(|view| self.record_read(view.revision())))
+        let Some(view) = store.recent_view(revision).await? else { return Ok(None) };
+        self.record_read(view.revision());
+        if self.reads_locally() {
+            self.scheduler.local_reads.inc();
+        }
+        Ok(Some(view))
     }
 }

@@ -1,10 +1,12 @@
 //! Live queries: read-only closures that run again whenever their reads are out of date.
 
+use std::future::poll_fn;
 use std::panic::resume_unwind;
+use std::pin::pin;
 
 use futures_util::stream::{self, Stream, StreamExt};
 
-use crate::backend::{ReadSet, Subscription};
+use crate::backend::{ReadSet, Run, Subscription, WirePosition};
 use crate::transaction::Transaction;
 use crate::{Code, Error, Result, Store};
 
@@ -16,6 +18,15 @@ pub struct QueryResult<R> {
     pub value: R,
     /// The revision of the snapshot that it has read. It includes every write up to this revision.
     pub revision: u64,
+    cluster: u32,
+}
+
+impl<R> QueryResult<R> {
+    /// Returns the revision as a value for the header `Hearth-Position`. Behind `LocalReads`, a request
+    /// with it reads nothing older than this result, on any node.
+    pub fn position(&self) -> String {
+        WirePosition { revision: self.revision, cluster: self.cluster }.to_string()
+    }
 }
 
 impl Store {
@@ -42,7 +53,8 @@ impl Store {
     ///
     /// Each result comes from one snapshot, which is no older than the one before. The first is
     /// linearizable. The closure runs again only when the stream is polled, so a slow consumer skips
-    /// to the latest state. A result may equal the previous one.
+    /// to the latest state. It also runs at most 20 times a second, and takes turns with the node's other
+    /// queries. A result may equal the previous one. For many subscribers, see [`Store::live_shared`].
     ///
     /// The closure must depend only on what it reads through `tx`, and not on the time. Each run uses a
     /// clone of it. In a handler, write `async move`, because the stream outlives the handler. Unlike that
@@ -53,7 +65,7 @@ impl Store {
     /// Besides those of `query` and of [any call](Store#errors):
     /// - [`Code::NoLeader`] if the node stops, or cannot confirm that it is up to date.
     /// - [`Code::Unauthenticated`] or [`Code::Forbidden`] if the principal loses its access.
-    /// - [`Code::Overloaded`] beyond `watch.streams_max`, or if one run takes five seconds.
+    /// - [`Code::Overloaded`] if the node has too many subscribers, or if one run takes five seconds.
     /// - [`Code::BodyTooLarge`] if a run reads more than 1,000 keys and lists, or 64 MiB.
     /// - [`Code::Internal`] if `query` writes or ignores a failed read, and on a remote store.
     pub async fn live<R, F>(
@@ -63,44 +75,59 @@ impl Store {
     where
         F: AsyncFnOnce(&Transaction) -> Result<R> + Clone,
     {
-        let subscription = self.backend()?.clone().subscribe().await?;
-        let mut query = LiveQuery { subscription, query, reads: ReadSet::default() };
-        let first = query.run().await?;
-        let later = stream::try_unfold(query, |mut query| async move {
-            query.subscription.changed(&query.reads).await?;
+        let mut subscription = self.backend()?.clone().subscribe().await?;
+        let (first, reads) = run(&mut *subscription, &query).await?.into_result();
+        let state = (subscription, query, reads);
+        let later = stream::try_unfold(state, |(mut subscription, query, reads)| async move {
+            subscription.changed(&reads).await?;
             // Boxed, so that a waiting query does not have the memory of a running one.
-            let result = Box::pin(query.run()).await?;
-            Ok(Some((result, query)))
+            let (result, reads) = Box::pin(run(&mut *subscription, &query)).await?.into_result();
+            Ok(Some((result, (subscription, query, reads))))
         });
         Ok(Box::pin(stream::iter([Ok(first)]).chain(later).fuse()))
     }
 }
 
-struct LiveQuery<F> {
-    subscription: Box<dyn Subscription>,
-    query: F,
-    /// The reads of the last run.
-    reads: ReadSet,
+/// The outcome of one run.
+pub(super) struct Evaluation<R> {
+    pub(super) value: R,
+    pub(super) position: WirePosition,
+    pub(super) reads: ReadSet,
 }
 
-impl<F> LiveQuery<F> {
-    async fn run<R>(&mut self) -> Result<QueryResult<R>>
-    where
-        F: AsyncFnOnce(&Transaction) -> Result<R> + Clone,
-    {
-        loop {
-            let (attempt, revision) = self.subscription.begin().await?;
-            let tx = Transaction::new(attempt);
-            let Some(result) = tx.run(self.query.clone()).await else { continue };
-            let value = result.unwrap_or_else(|panic| resume_unwind(panic))?;
-            let writes = tx.writes.into_inner();
-            if writes.has_called_write || writes.check().is_err() {
-                let detail = "the closure of a live query must not write. Nothing was changed. Move \
-                    the write to Store::transact";
-                return Err(Error::new(Code::Internal, detail).misuse());
-            }
-            self.reads = tx.snapshot.into_watched_reads()?;
-            return Ok(QueryResult { value, revision });
+impl<R> Evaluation<R> {
+    fn into_result(self) -> (QueryResult<R>, ReadSet) {
+        let WirePosition { revision, cluster } = self.position;
+        (QueryResult { value: self.value, revision, cluster }, self.reads)
+    }
+}
+
+pub(super) async fn run<R, F>(
+    subscription: &mut dyn Subscription,
+    query: &F,
+) -> Result<Evaluation<R>>
+where
+    F: AsyncFnOnce(&Transaction) -> Result<R> + Clone,
+{
+    loop {
+        let Run { attempt, position, turn } = subscription.begin().await?;
+        let tx = Transaction::new(attempt);
+        let result = {
+            let mut closure = pin!(tx.run(query.clone()));
+            poll_fn(|context| {
+                let _permit = turn.as_ref().map(|turn| turn.permit.upgrade());
+                closure.as_mut().poll(context)
+            })
+            .await
+        };
+        let Some(result) = result else { continue };
+        let value = result.unwrap_or_else(|panic| resume_unwind(panic))?;
+        let writes = tx.writes.into_inner();
+        if writes.has_called_write || writes.check().is_err() {
+            let detail = "the closure of a live query must not write. Nothing was changed. Move \
+                the write to Store::transact";
+            return Err(Error::new(Code::Internal, detail).misuse());
         }
+        return Ok(Evaluation { value, position, reads: tx.snapshot.into_watched_reads()? });
     }
 }

@@ -12,6 +12,7 @@ pub(crate) mod live;
 mod once;
 pub(crate) mod run;
 mod scan;
+pub(crate) mod shared_query;
 mod snapshot;
 mod write_set;
 

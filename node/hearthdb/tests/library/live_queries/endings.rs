@@ -4,13 +4,13 @@ use axum::Router;
 use axum::routing::get;
 use futures_util::{FutureExt, Stream, StreamExt};
 use hearth::testing::Cluster;
-use hearth::{Code, QueryResult, Queue, Result, Role, Store, Table, Transaction};
+use hearth::{Code, QueryResult, Queue, Result, Store, Table, Transaction};
 use hearthdb_testkit::http::encode;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::{AUTHORS, BY_TOPIC, POSTS, Query, app, next};
+use super::{AUTHORS, BY_TOPIC, POSTS, Query, app, exporting_stores, next, store_of};
 use crate::backends::{assert_fails, remote};
 use crate::roles::{TOKENS, token};
 use crate::{api, client, config, empty_app, serving, start, wait_until};
@@ -83,15 +83,12 @@ async fn the_number_of_queries_is_bounded() {
 
 #[tokio::test]
 async fn revocation_ends_a_waiting_query() {
-    let (sender, mut stores) = mpsc::unbounded_channel();
-    let export = move |store: Store| async move { sender.send(store).unwrap() };
-    let router = Router::new().route("/", get(export).route_layer(Role::Read));
+    let (router, mut stores) = exporting_stores(Router::new());
     let cluster = start(1, serving(router), &[TOKENS]).await;
     let admin = api(&cluster, 0).with_token(Some(&token("3")));
     let grant = json!({"name": "ann", "role": "read", "prefixes": ["app/"]});
     let ann = admin.create_token(grant).await;
-    client(&cluster, 0).with_token(ann.token()).request_ok("GET /", "").await.unwrap();
-    let store = stores.recv().await.unwrap();
+    let store = store_of(client(&cluster, 0).with_token(ann.token()), &mut stores).await;
 
     let other = store.live(async |tx| tx.list(Table::<u64>::new("other/")).count().await).await;
     assert_eq!(other.err().unwrap().code(), Code::Forbidden);

@@ -6,15 +6,15 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use futures_util::{FutureExt, StreamExt};
-use hearth::{Error, Key, Result, Store, Transaction};
-use http_body_util::BodyExt;
+use hearth::{Error, Key, LocalReads, Result, Store, Transaction};
+use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::Query::{Count, Join, Key as Get, Newest, Page, TopicCount};
-use super::{AUTHORS, POSTS, app, next, post};
+use super::{AUTHORS, EventStream, POSTS, app, next, post};
 use crate::backends::write;
 use crate::http::{Connection, VERSIONS, request};
-use crate::{address, serving, start, within_timeout};
+use crate::{address, api, on_stale_follower, serving, start, wait_until};
 
 const MARKER: Key<i64> = Key::new("marker");
 
@@ -137,21 +137,86 @@ async fn results_and_the_last_error_are_server_sent_events() -> Result<()> {
         let response = connection.send(request("GET /", &id, ())).await.unwrap();
         assert_eq!(response.headers()["content-type"], "text/event-stream; charset=utf-8");
         assert_eq!(response.headers()["x-accel-buffering"], "no");
-        let mut body = response.into_body().into_data_stream();
-        let mut event = async || within_timeout(body.next()).await.map(Result::unwrap);
-        assert_eq!(event().await.unwrap(), format!("id: {first}\ndata: 1\n\n"));
+        let mut events = EventStream::new(response);
+        let (id, data) = events.next_result().await;
+        assert!(id.starts_with(&format!("{first:012x}-")) && data == "1", "{id} {data}");
         let second = store.put(MARKER, &2).await?;
-        assert_eq!(event().await.unwrap(), format!("id: {second}\ndata: 2\n\n"));
+        let (id, data) = events.next_result().await;
+        assert!(id.starts_with(&format!("{second:012x}-")) && data == "2", "{id} {data}");
 
         store.put(Key::<Value>::new("marker"), &poison).await?;
-        let error = String::from_utf8(event().await.unwrap().into()).unwrap();
+        let error = events.next_without_heartbeats().await.unwrap();
         assert!(error.starts_with("event: error\ndata: {"), "{error}");
         assert!(error.contains(r#""request_id":"page-1""#), "{error}");
         assert!(!error.contains("marker") && !error.contains("secret"), "{error}");
-        assert!(event().await.is_none_or(|rest| rest.is_empty()));
+        assert_eq!(events.next_event().await, None);
 
         store.delete(MARKER).await?;
         assert_eq!(connection.send(request("GET /", &[], ())).await.unwrap().status(), 404);
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_equal_result_is_not_sent_and_a_heartbeat_is() -> Result<()> {
+    async fn sign(store: Store) -> Result<axum::response::Response> {
+        let query = store.live(async |tx| {
+            let sign = tx.get(MARKER).await?.unwrap_or(0).signum();
+            RawValue::from_string(format!("[\r\n\n{sign}]")).map_err(Error::internal)
+        });
+        Ok(hearth::sse(query.await?))
+    }
+    let cluster = start(1, serving(Router::new().route("/", get(sign))), &[]).await;
+    let store = cluster.store(0);
+    store.put(MARKER, &1).await?;
+    let mut connection = Connection::open(address(&cluster, 0), VERSIONS[0]).await;
+    let mut events = EventStream::new(connection.send(request("GET /", &[], ())).await.unwrap());
+    assert_eq!(events.next_result().await.1, "[   1]");
+    store.put(MARKER, &2).await?;
+    assert_eq!(events.next_event().await.unwrap(), "event: heartbeat\ndata: {}");
+    store.put(MARKER, &-1).await?;
+    assert_eq!(events.next_result().await.1, "[   -1]");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_id_of_an_event_is_a_position_for_local_reads() -> Result<()> {
+    let follow = async |store: Store| -> Result<_> {
+        Ok(hearth::sse(store.live(async |tx| tx.get(MARKER).await).await?))
+    };
+    let read = async |store: Store| -> Result<_> {
+        Ok(axum::Json(store.get(MARKER).await?.map(|entry| entry.value)))
+    };
+    let router = Router::new().route("/live", get(follow)).route("/", get(read));
+    let cluster = start(3, serving(router.layer(LocalReads::new())), &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let mut page = Connection::open(address(&cluster, leader), VERSIONS[0]).await;
+    let mut events = EventStream::new(page.send(request("GET /live", &[], ())).await.unwrap());
+    events.next_result().await;
+
+    let mut reader = Connection::open(address(&cluster, follower), VERSIONS[0]).await;
+    let mut read_at = async |position: &str| {
+        let response = reader.send(request("GET /", &[("hearth-position", position)], ()));
+        let body = axum::body::Body::new(response.await.unwrap().into_body());
+        axum::body::to_bytes(body, 100).await.unwrap()
+    };
+    let store = cluster.store(leader);
+    let write = async { store.put(MARKER, &7).await.unwrap() };
+    let read = async {
+        let (id, _) = events.next_result().await;
+        assert_eq!(read_at(&id).await, "7");
+        id
+    };
+    let id = on_stale_follower(&cluster, follower, write, read).await;
+
+    // A text that is no position would give the right result too, but from the leader.
+    let api = api(&cluster, follower);
+    let local_reads = async || api.metric("hearth_local_reads_total").await.unwrap();
+    let before = local_reads().await;
+    wait_until("a read is local", async || {
+        read_at(&id).await == "7" && local_reads().await > before
+    })
+    .await;
     Ok(())
 }

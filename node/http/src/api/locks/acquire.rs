@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hearthdb_raft::{RaftStore, WriteError};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
+use hearthdb_server::request::streams::Listener;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::command::reply::Reply;
@@ -75,7 +76,8 @@ pub(super) async fn acquire(
             "this node was paused for longer than the requested wait. Retry the request",
         ));
     }
-    let permit = waiter.caller.node.streams.acquire(waiter.caller.principal_name())?;
+    let permit =
+        waiter.caller.node.streams.acquire_on(Listener::Api, waiter.caller.principal_name())?;
     let (respond, response) = oneshot::channel();
     // A disconnect drops the handler, even while its write is in flight. The task survives to
     // cancel the wait.

@@ -22,7 +22,7 @@ use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::{Code, Problem};
-use hearthdb_server::request::streams::{INTERRUPTED_EVENT, IsStream, StreamPermit};
+use hearthdb_server::request::streams::{INTERRUPTED_EVENT, IsStream, Listener, StreamPermit};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::LOCK_VALUE_BYTES_MAX;
 use hearthdb_state::state::locks::{LockEntry, lock_prefix};
@@ -153,7 +153,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let name = path::lock(&uri)?;
     let permit = params
         .flag("watch")?
-        .then(|| caller.node.streams.acquire(caller.principal_name()))
+        .then(|| caller.node.streams.acquire_on(Listener::Api, caller.principal_name()))
         .transpose()?;
     let store = caller.store().await?;
     let view = caller.linearizable_view().await?;

@@ -17,7 +17,7 @@ use hearthdb_api::headers::LAST_EVENT_ID;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
-use hearthdb_server::request::streams::IsStream;
+use hearthdb_server::request::streams::{IsStream, Listener};
 use hearthdb_state::state::event::EventId;
 
 use crate::api::watch::stream::{EventContents, EventStream};
@@ -113,7 +113,7 @@ pub async fn watch(
         encoding: ValueEncoding::from_parameters(&parameters)?,
         previous: parameters.flag("previous")?,
     };
-    let permit = caller.node.streams.acquire(caller.principal_name())?;
+    let permit = caller.node.streams.acquire_on(Listener::Api, caller.principal_name())?;
     let store = caller.store().await?;
     if after.is_none() {
         caller.linearizable_view().await?;

@@ -94,6 +94,7 @@ impl<S> TimeoutStream<S> {
         cx: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
+        self.connection.is_stalled.store(result.is_pending(), Ordering::Relaxed);
         if result.is_ready() {
             self.stalled_since = None;
             return result;
@@ -143,12 +144,13 @@ impl<S: ClientStream> AsyncRead for TimeoutStream<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
+impl<S: ClientStream> AsyncWrite for TimeoutStream<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
+        self.connection.prepare_write(self.stream.socket())?;
         let result = Pin::new(&mut self.stream).poll_write(cx, bytes);
         self.limit_write(cx, result)
     }
@@ -158,6 +160,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
         cx: &mut Context<'_>,
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.connection.prepare_write(self.stream.socket())?;
         let result = Pin::new(&mut self.stream).poll_write_vectored(cx, slices);
         self.limit_write(cx, result)
     }
@@ -174,7 +177,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
             self.waiting_since = None;
             self.is_reading_headers = false;
         }
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
+        self.connection.is_stalled.store(flushed.is_pending(), Ordering::Relaxed);
+        flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

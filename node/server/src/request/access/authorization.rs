@@ -53,6 +53,19 @@ impl Authorization {
         self.identity.principal.name()
     }
 
+    /// Returns a text that is equal only for authorizations without scopes that pass the same checks.
+    pub(crate) fn identifier(&self) -> String {
+        let credential = match &self.identity.credential {
+            Credential::None => String::new(),
+            Credential::FileToken { id, hash } => format!("{id} {hash}"),
+            // Two certificates with one name can expire at different times.
+            Credential::Certificate(certificate) | Credential::Password(certificate) => {
+                format!("{certificate:p}")
+            }
+        };
+        format!("{:?} {:?} {credential}", self.identity.principal, self.action)
+    }
+
     /// Checks an access to keys, and makes it a part of every later [`Authorization::check`].
     pub async fn set_scope(
         &self,

@@ -42,6 +42,7 @@ use tokio::time::timeout;
 
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
+use crate::transactions::live::LiveQueries;
 use crate::transactions::once::RecordsInFlight;
 use crate::transactions::scheduler::arbiter::{Arbiter, Speed};
 use crate::transactions::scheduler::busy_keys::BusyKeys;
@@ -75,7 +76,9 @@ pub struct Scheduler {
     busy_keys: BusyKeys,
     arbiter: Arbiter,
     pub(super) once_records: RecordsInFlight,
+    pub(super) live_queries: LiveQueries,
     retries: IntCounter,
+    pub(super) local_reads: IntCounter,
     /// The newest revision in the responses to this node's writes.
     written_revision: AtomicU64,
 }
@@ -95,7 +98,14 @@ impl Scheduler {
             busy_keys: BusyKeys::default(),
             arbiter: Arbiter::default(),
             once_records: RecordsInFlight::default(),
+            live_queries: LiveQueries::register(node)?,
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
+            local_reads: counter(
+                &node.registry,
+                "hearth_local_reads_total",
+                "Number of reads and transactions behind LocalReads that began on this node's own \
+                 copy, without asking the leader.",
+            )?,
             written_revision: AtomicU64::new(0),
         }))
     }
