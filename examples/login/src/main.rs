@@ -4,6 +4,7 @@ use std::fmt;
 use std::process::ExitCode;
 
 use axum::http::StatusCode;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Extension, Form, Router};
 use axum_login::tower_sessions::{Session, SessionManagerLayer};
@@ -29,7 +30,8 @@ fn app() -> App {
             .route("/users", post(sign_up))
             .route("/login", post(log_in))
             .route("/logout", post(log_out))
-            .route("/me", get(me));
+            .route("/me", get(me))
+            .route("/members", get(members));
         Ok(app.serve(router.layer(auth)))
     })
 }
@@ -65,6 +67,21 @@ async fn log_out(auth: AuthSession<Users>) -> Result<()> {
 
 async fn me(auth: AuthSession<Users>) -> Result<String, StatusCode> {
     auth.user().await.map(|user| user.name).ok_or(StatusCode::UNAUTHORIZED)
+}
+
+/// Sends the number of users as a server-sent event, and again when it changes, until the logout.
+async fn members(
+    store: Store,
+    auth: AuthSession<Users>,
+    Extension(session): Extension<Session>,
+) -> Result<Response> {
+    auth.user().await.ok_or_else(|| Error::new(Code::Unauthenticated, "log in first"))?;
+    let session = session.id();
+    let counts = store.live(async move |tx| {
+        WebSessionStore::require(tx, session).await?;
+        tx.list(USERS).count().await
+    });
+    Ok(hearth::sse(counts.await?))
 }
 
 // The rest tells axum-login where the users are.

@@ -1,5 +1,6 @@
 //! The tests of this example, and of `WebSessionStore`.
 
+use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 
 use axum::extract::Path;
@@ -68,6 +69,28 @@ async fn a_login_is_valid_on_every_node_and_survives_the_leader() {
     assert_eq!(send(&cluster, second, "GET /me", cookie, "").await.text, "ann");
     assert_eq!(send(&cluster, third, "POST /logout", cookie, "").await.status, 200);
     assert_eq!(send(&cluster, second, "GET /me", cookie, "").await.status, 401);
+}
+
+#[tokio::test]
+async fn a_logout_on_another_node_ends_a_live_query() {
+    let cluster = start(3, app).await;
+    let ann = "name=ann&password=secret";
+    assert_eq!(send(&cluster, 0, "POST /users", "", ann).await.status, 200);
+    assert_eq!(send(&cluster, 1, "GET /members", "", "").await.status, 401);
+    let cookie = &send(&cluster, 0, "POST /login", "", ann).await.cookie.unwrap();
+
+    let config = Agent::config_builder().proxy(None).timeout_global(Some(TIMEOUT)).build();
+    let request = Agent::from(config).get(cluster.url(1) + "/members").header("cookie", cookie);
+    let response = tokio::task::spawn_blocking(|| request.call().unwrap()).await.unwrap();
+    assert_eq!(send(&cluster, 2, "POST /logout", cookie, "").await.status, 200);
+    assert_eq!(send(&cluster, 2, "POST /users", "", "name=bob&password=x").await.status, 200);
+
+    let lines = BufReader::new(response.into_body().into_reader()).lines();
+    let read = || Vec::from_iter(lines.map(Result::unwrap));
+    let mut data = tokio::task::spawn_blocking(read).await.unwrap();
+    data.retain(|line| line.starts_with("data: ") && line != "data: {}");
+    assert!(data.len() == 2 && data[0] == "data: 1", "{data:?}");
+    assert!(data[1].contains(r#""code":"unauthenticated""#), "{data:?}");
 }
 
 const ROWS: Table<Value> = Table::new("web_sessions/");
@@ -175,4 +198,20 @@ async fn a_slow_request_does_not_undo_a_logout() {
     logged_out.unwrap();
     assert_eq!(cluster.store(2).list(ROWS).count().await.unwrap(), 0);
     assert_eq!((reply.status, reply.cookie), (500, None));
+}
+
+/// The guide warns of this. tower-sessions tells the store nothing that links the new ID to the old one.
+#[tokio::test]
+async fn cycle_id_keeps_the_data_that_a_request_loaded_before_a_logout() {
+    let cluster = start(1, app).await;
+    let sessions = Arc::new(WebSessionStore::new(cluster.store(0)));
+    sessions.create(&mut record(7)).await.unwrap();
+    let slow = Session::new(Some(Id(7)), Arc::clone(&sessions), None);
+    assert_eq!(slow.get_value("user").await.unwrap(), Some(json!("ann")));
+
+    sessions.delete(&Id(7)).await.unwrap();
+    slow.cycle_id().await.unwrap();
+    slow.save().await.unwrap();
+    let revived = sessions.load(&slow.id().unwrap()).await.unwrap().unwrap();
+    assert_eq!(revived.data["user"], "ann");
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use hearthdb_model::limits::TTL_MS_MAX;
-use hearthdb_store::{Code, Error, Key, Store, Table};
+use hearthdb_store::{Code, Error, Key, Store, Table, Transaction};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -34,8 +34,9 @@ struct Row {
 ///
 /// # Errors
 /// Saving fails with `Backend` if the session has been deleted meanwhile, so that a slow request
-/// cannot undo a logout, and with `Encode` if it exceeds 1.5 MiB of JSON. Any other error of the
-/// [`Store`] is `Backend`, or `Decode` if the key has a value that is not a session.
+/// does not undo a logout unless it calls `cycle_id`, and with `Encode` if it exceeds 1.5 MiB of JSON.
+/// Any other error of the [`Store`] is `Backend`, or `Decode` if the key has a value that is not a
+/// session.
 #[derive(Debug, Clone)]
 pub struct WebSessionStore {
     store: Store,
@@ -47,6 +48,17 @@ impl WebSessionStore {
         Self { store: store.current() }
     }
 
+    /// Reads a session within a transaction or a live query. Pass `session.id()`. A live query that calls
+    /// this ends when its visitor logs out on any node, and when the session expires or gets another ID.
+    ///
+    /// # Errors
+    /// [`Code::Unauthenticated`] if there is no such session. Also those of [`Transaction::get`].
+    pub async fn require(tx: &Transaction, id: Option<Id>) -> hearthdb_store::Result<Record> {
+        let ended = || Error::new(Code::Unauthenticated, "there is no web session. Log in");
+        let id = id.ok_or_else(ended)?;
+        tx.get(key(&id)).await?.and_then(|row| row.into_record(id)).ok_or_else(ended)
+    }
+
     async fn insert(&self, record: &Record) -> hearthdb_store::Result<u64> {
         self.store.insert(key(&record.id), &Row::new(record)).ttl(ttl(record)).await
     }
@@ -55,6 +67,12 @@ impl WebSessionStore {
 impl Row {
     fn new(record: &Record) -> Self {
         Self { data: record.data.clone(), expires_at: record.expiry_date }
+    }
+
+    /// Returns `None` if the session has expired. The leader deletes its key some time afterwards.
+    fn into_record(self, id: Id) -> Option<Record> {
+        let is_valid = self.expires_at > OffsetDateTime::now_utc();
+        is_valid.then_some(Record { id, data: self.data, expiry_date: self.expires_at })
     }
 }
 
@@ -89,10 +107,8 @@ impl SessionStore for WebSessionStore {
     }
 
     async fn load(&self, id: &Id) -> Result<Option<Record>> {
-        let row = self.store.get(key(id)).await.map_err(convert)?.map(|entry| entry.value);
-        // The leader deletes a key some time after its TTL has ended.
-        let row = row.filter(|row| row.expires_at > OffsetDateTime::now_utc());
-        Ok(row.map(|row| Record { id: *id, data: row.data, expiry_date: row.expires_at }))
+        let entry = self.store.get(key(id)).await.map_err(convert)?;
+        Ok(entry.and_then(|entry| entry.value.into_record(*id)))
     }
 
     async fn delete(&self, id: &Id) -> Result<()> {
