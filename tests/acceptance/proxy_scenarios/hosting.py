@@ -179,6 +179,18 @@ def quiet_streams(endpoint, seconds):
         ensure_equal(f"{endpoint.name}: tunnel", b"open\n", reader.readline())
 
 
+def silent_events(proxy):
+    """The proxy ends an event stream that has no heartbeats, but no other stream."""
+    headers = {"Accept": "text/event-stream"}
+    with contextlib.closing(proxy.open("GET", "/quiet/25")) as other:
+        with contextlib.closing(proxy.open("GET", "/quiet/3600", None, headers)) as connection:
+            events = connection.getresponse()
+            ensure_equal(f"{proxy.name}: event", b"start\n", events.readline())
+            with contextlib.suppress(http.client.IncompleteRead, ConnectionResetError):
+                events.read()
+        ensure_equal(f"{proxy.name}: stream", b"start\nend\n", other.getresponse().read())
+
+
 def no_repeats(application, proxy):
     """`proxy` must be in front of the lossy relays."""
     key = {"Idempotency-Key": "ignored"}
@@ -241,8 +253,10 @@ def check(sandbox, names, has_tls):
     proxies = [application.proxy(sandbox, name, application.port) for name in names]
     direct = Endpoint("direct", f"{application.hosts[0]}:{application.port}")
     endpoints = proxies if has_tls else [direct, *proxies]
-    with ThreadPoolExecutor(len(endpoints)) as pool:
+    with ThreadPoolExecutor(2 * len(endpoints)) as pool:
+        silent = pool.map(silent_events, proxies)
         list(pool.map(lambda it: quiet_streams(it, sandbox.options.idle_seconds), endpoints))
+        list(silent)
     for endpoint in endpoints:
         for step in only_the_application, client_address, grpc_calls, socket_io:
             step(endpoint)
