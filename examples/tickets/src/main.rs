@@ -2,7 +2,7 @@
 //! Its page is `index.html`, and `seat_map` keeps that up to date.
 
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::extract::{FromRequestParts, Path, Query};
 use axum::http::header::AUTHORIZATION;
@@ -11,7 +11,9 @@ use axum::response::{Html, Response};
 use axum::routing::{get, post, put};
 use axum::{Json, Router};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use hearth::{App, Code, Error, Id, Index, Job, Once, Queue, Result, Role, Store, Table};
+use hearth::{
+    App, Code, Error, Id, Index, Job, Once, Queue, Result, Role, Store, Table, Transaction,
+};
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -66,6 +68,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 fn main() -> ExitCode {
     let router = Router::new()
         .route("/", get(Html(include_str!("index.html"))))
+        .route("/live.js", get(hearth::live_script))
         .route("/accounts", post(sign_up))
         .route("/accounts/me", get(async |buyer: Buyer| Json(buyer.id)))
         .route("/shows/{show}", put(announce).route_layer(Role::Write).get(sales))
@@ -99,31 +102,27 @@ fn main() -> ExitCode {
         .main()
 }
 
-#[derive(Deserialize)]
-struct Viewer {
-    buyer: Option<Id>,
+/// Sends the seat map as a server-sent event, and again whenever it changes on any node. All visitors
+/// of a node share one run of the query.
+async fn seat_map(store: Store, Path(show): Path<String>) -> Result<Response> {
+    Ok(hearth::sse(store.live_shared(read_seat_map, show).await?))
 }
 
-/// Sends the seat map as a server-sent event, and again whenever it changes on any node.
-async fn seat_map(
-    store: Store,
-    Path(name): Path<String>,
-    Query(Viewer { buyer }): Query<Viewer>,
-) -> Result<Response> {
-    let maps = store.live(async move |tx| {
-        let show = tx.get(SHOWS.key(&name)).await?.ok_or_else(Error::not_found)?;
-        let tickets = tx.list(BY_SEAT.within(&name)).await?;
-        let tickets = Vec::from_iter(tickets.iter().map(|ticket| {
-            json!({
-                "seat": ticket.value.seat,
-                "is_sold": ticket.value.is_sold,
-                "is_mine": Some(ticket.value.buyer) == buyer,
-                "expires_in_ms": ticket.expires_in.map(|time| time.as_millis()),
-            })
-        }));
-        Ok(json!({"show": show, "tickets": tickets}))
-    });
-    Ok(hearth::sse(maps.await?))
+async fn read_seat_map(tx: &Transaction, name: String) -> Result<Value> {
+    let show = tx.get(SHOWS.key(&name)).await?.ok_or_else(Error::not_found)?;
+    // A later visitor gets the same result, so it must have the end of a hold, and not the time left.
+    let now = UNIX_EPOCH.elapsed().map_err(Error::internal)?;
+    let tickets = tx.list(BY_SEAT.within(&name)).await?;
+    let tickets = Vec::from_iter(tickets.iter().map(|ticket| {
+        json!({
+            "seat": ticket.value.seat,
+            "is_sold": ticket.value.is_sold,
+            // Each page finds its own tickets. An ID is no credential.
+            "buyer": ticket.value.buyer,
+            "expires_at_ms": ticket.expires_in.map(|left| (now + left).as_millis()),
+        })
+    }));
+    Ok(json!({"show": show, "tickets": tickets}))
 }
 
 /// Returns the token of a new account.

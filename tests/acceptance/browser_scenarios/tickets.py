@@ -3,6 +3,7 @@
 
 import argparse
 import base64
+import functools
 import json
 import os
 import pathlib
@@ -11,7 +12,7 @@ import sys
 import time
 import urllib.request
 
-from etcd_scenarios.sandbox import Sandbox, ensure, wait_until
+from etcd_scenarios.sandbox import Sandbox, ensure, run, wait_until
 
 from .chromium import Browser, Page
 
@@ -88,7 +89,7 @@ def check(sandbox, browser):
 
     eve.close()
     eve = Page(browser)
-    eve.intercept("*/map?*", "Request")
+    eve.intercept("*/map", "Request")
     wait_until("a new window", lambda: eve.load(URLS[2]) or eve.run(OBSERVE))
     eve.call("Fetch.fulfillRequest", requestId=eve.next_paused()["requestId"], responseCode=503)
     eve.shows("Reconnecting", "#connection")
@@ -103,6 +104,21 @@ def check(sandbox, browser):
     announce(bob, seats=24, hold_seconds=600)
     sees(bob, 20, "free")
     sandbox.passed("a hold expires in another window")
+
+
+def check_silent_node(sandbox, browser):
+    """A node falls silent, as after a power loss. Its connections stay open."""
+    ann, bob, _ = open_windows(sandbox, browser)
+    node = ["-f", "--", f"app-listen[= ]{URLS[0].removeprefix('http://')}"]
+    run("pkill", "-STOP", *node)
+    try:
+        hold(bob, 7)
+        ann.shows("Reconnecting", "#connection")
+    finally:
+        run("pkill", "-CONT", *node)
+    sees(ann, 7, "held")
+    ann.shows("Live on", "#connection")
+    sandbox.passed("a page reports that its node is silent, and catches up afterwards")
 
 
 def save_screenshot(sandbox, browser, path):
@@ -125,14 +141,15 @@ def main():
     parser.add_argument("--screenshot", type=pathlib.Path, help="save a picture instead")
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    with Sandbox("seat-map", options) as sandbox:
-        os.environ["no_proxy"] += ",127.0.0.1"
-        browser = Browser(sandbox)
-        if options.screenshot:
-            save_screenshot(sandbox, browser, options.screenshot)
-        else:
-            check(sandbox, browser)
-        browser.close_pages()
+    scenarios = [check, check_silent_node]
+    if options.screenshot:
+        scenarios = [functools.partial(save_screenshot, path=options.screenshot)]
+    for scenario in scenarios:
+        with Sandbox("seat-map", options) as sandbox:
+            os.environ["no_proxy"] += ",127.0.0.1"
+            browser = Browser(sandbox)
+            scenario(sandbox, browser)
+            browser.close_pages()
 
 
 if __name__ == "__main__":
