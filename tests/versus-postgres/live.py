@@ -23,6 +23,7 @@ from testbed import find_postgres
 
 SUBSCRIBERS = 1_000
 CHANGES_PER_ROUND = 10
+CHANGE_INTERVAL_SECONDS = 0.05
 WAITING_QUERIES = 10_000
 TOPIC = 7
 KIB = 1024
@@ -34,7 +35,8 @@ def live(bed, options):
     hearth = start_hearth(bed)
     [on_postgres] = start_on_postgres(Postgres(bed, options.postgres or find_postgres()))
     waiting_queries(hearth, options)
-    fan_out([hearth, on_postgres], options)
+    fan_out(hearth, on_postgres, options)
+    busy_queries(hearth, options)
     return [hearth, on_postgres]
 
 
@@ -70,46 +72,88 @@ def waiting_queries(hearth, options):
     hold(0)
 
 
-def fan_out(services, options):
+def fan_out(hearth, on_postgres, options):
     """Publishes a post, and waits until every subscriber of its topic has a page with it."""
     with contextlib.ExitStack() as stack:
-        cases = [(service, subscribe(stack, service), [], []) for service in services]
+        cases = [
+            Case(f"{hearth.name}, shared", hearth, "live-shared", TOPIC, stack),
+            Case(f"{hearth.name}, not shared", hearth, "live", TOPIC + 1, stack),
+            Case(on_postgres.name, on_postgres, "live", TOPIC, stack),
+        ]
+        order = list(cases)
         for _ in range(options.rounds):
-            for service, subscribers, latencies, cpu in cases:
-                cpu_before = cpu_seconds(service)
-                latencies += [publish(service, subscribers) for _ in range(CHANGES_PER_ROUND)]
-                cpu.append((cpu_seconds(service) - cpu_before) / CHANGES_PER_ROUND)
-            cases.reverse()
+            for case in order:
+                cpu_before = cpu_seconds(case.service)
+                case.latencies += [publish(case) for _ in range(CHANGES_PER_ROUND)]
+                case.cpu.append((cpu_seconds(case.service) - cpu_before) / CHANGES_PER_ROUND)
+            order.reverse()
     headings = ["median ms to the writer", "to the last subscriber", "slowest", "CPU ms per change"]
     print_header([f"{SUBSCRIBERS:,} subscribers"], headings)
-    for service, _, latencies, cpu in sorted(cases, key=lambda case: case[0].name):
-        writer, last = zip(*latencies)
-        seconds = [median(writer), median(last), max(last), median(cpu)]
-        print_row(service.name, *(f"{1000 * it:.1f}" for it in seconds))
+    for case in cases:
+        writer, last = zip(*case.latencies)
+        seconds = [median(writer), median(last), max(last), median(case.cpu)]
+        print_row(case.name, *(f"{1000 * it:.1f}" for it in seconds))
 
 
-def subscribe(stack, service):
+class Case:
+    """The subscribers of one topic, on all nodes of a service, and their measurements."""
+
+    def __init__(self, name, service, route, topic, stack):
+        self.name, self.service, self.topic = name, service, topic
+        self.subscribers = subscribe(stack, service.addresses, f"/{route}/{topic}")
+        self.latencies, self.cpu = [], []
+
+
+def busy_queries(hearth, options):
+    """Times gets on a node whose subscribers each run their own query, while all of those change."""
+    node = hearth.addresses[0]
+    print_header([f"{SUBSCRIBERS:,} queries on one node"], ["median ms of a get", "p99"])
+    with contextlib.ExitStack() as stack:
+        subscribers = subscribe(stack, [node], f"/live/{TOPIC}")
+        for name, topic in ("waiting", TOPIC + 1), ("changing 20 times a second", TOPIC):
+            times = []
+            for _ in range(int(options.rounds * options.seconds / CHANGE_INTERVAL_SECONDS)):
+                due = time.perf_counter() + CHANGE_INTERVAL_SECONDS
+                insert(hearth, topic)
+                while (started := time.perf_counter()) < due:
+                    call(node, "/get/1")
+                    times.append(time.perf_counter() - started)
+                    for key, _ in subscribers.select(timeout=0):
+                        key.fileobj.recv(1 << 16)
+                    time.sleep(0.002)
+            times.sort()
+            seconds = [median(times), times[len(times) * 99 // 100]]
+            print_row(name, *(f"{1000 * it:.1f}" for it in seconds))
+
+
+def subscribe(stack, addresses, path):
     subscribers = stack.enter_context(selectors.DefaultSelector())
     for number in range(SUBSCRIBERS):
-        address = service.addresses[number % len(service.addresses)]
+        address = addresses[number % len(addresses)]
         host, port = address.split(":")
         connection = stack.enter_context(socket.create_connection((host, int(port))))
-        connection.sendall(f"GET /live/{TOPIC} HTTP/1.1\r\nhost: {address}\r\n\r\n".encode())
+        connection.sendall(f"GET {path} HTTP/1.1\r\nhost: {address}\r\n\r\n".encode())
         subscribers.register(connection, selectors.EVENT_READ)
     receive(subscribers, b"author_name")
     return subscribers
 
 
-def publish(service, subscribers):
+def insert(service, topic):
+    """Returns the slug of a new post."""
+    slug = f"live-{time.time_ns()}"
+    post = {"slug": slug, "topic": topic, "author": 1, "body": "x" * 200}
+    call(service.addresses[0], "/publish", "POST", post)
+    service.ok["insert"] += 1
+    return slug
+
+
+def publish(case):
     """Returns the seconds until the writer has its response, and the last subscriber has the post."""
     time.sleep(0.05)
-    slug = f"live-{time.time_ns()}"
-    post = {"slug": slug, "topic": TOPIC, "author": 1, "body": "x" * 200}
     started = time.perf_counter()
-    call(service.addresses[0], "/publish", "POST", post)
+    slug = insert(case.service, case.topic)
     written = time.perf_counter()
-    service.ok["insert"] += 1
-    receive(subscribers, slug.encode())
+    receive(case.subscribers, slug.encode())
     return written - started, time.perf_counter() - started
 
 

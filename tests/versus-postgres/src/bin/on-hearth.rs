@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use axum::extract::Path;
+use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -10,7 +10,7 @@ use futures_util::TryStreamExt;
 use hearth::{
     App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Store, Table, Transaction,
 };
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinSet;
 use versus_postgres::{
     PAGE_ROWS, PageRow, Post, SEED_BALANCE, SEED_POSTS, TOPICS, Totals, USERS, new_id,
@@ -50,8 +50,8 @@ pub fn main() -> ExitCode {
         .route("/local-get/{id}", get(by_id).layer(LocalReads::new()))
         .route("/local-page/{topic}", get(page).layer(LocalReads::new()))
         .route("/live/{topic}", get(live_page))
+        .route("/live-shared/{topic}", get(shared_page))
         .route("/publish", post(insert))
-        .route("/hold/{queries}", post(hold))
         .route("/transfer/{from}/{to}", post(transfer))
         .route("/hot", post(hot))
         .route("/hot-add", post(hot_add))
@@ -62,7 +62,7 @@ pub fn main() -> ExitCode {
         .route("/totals/purchases", get(purchase_totals));
     // The command `backfill` deploys several releases.
     let version = std::env::var("VERSUS_VERSION").unwrap_or("0".to_owned()).leak();
-    let mut app = App::new("versus", version).index(BY_SLUG).index(BY_TOPIC).serve(router);
+    let mut app = App::new("versus", version).index(BY_SLUG).index(BY_TOPIC);
     // The other services have no worker, so only the endurance run starts one.
     if std::env::var_os("VERSUS_WORKER").is_some() {
         app = app.worker(CONFIRMATIONS, 256, confirm);
@@ -77,7 +77,10 @@ pub fn main() -> ExitCode {
             Ok(())
         });
     }
-    app.main()
+    app.setup(async |app, (), node| {
+        Ok(app.serve(router.route("/hold/{queries}", post(hold).with_state(node.store()))))
+    })
+    .main()
 }
 
 async fn by_id(store: Store, Path(id): Path<i64>) -> Result<Json<Post>> {
@@ -113,8 +116,15 @@ async fn live_page(store: Store, Path(topic): Path<i64>) -> Result<Response> {
     Ok(hearth::sse(store.live(async move |tx| read_page(tx, topic, None).await).await?))
 }
 
+async fn shared_page(store: Store, Path(topic): Path<i64>) -> Result<Response> {
+    async fn newest(tx: &Transaction, topic: i64) -> Result<Vec<PageRow>> {
+        read_page(tx, topic, None).await
+    }
+    Ok(hearth::sse(store.live_shared(newest, topic).await?))
+}
+
 /// Replaces the waiting queries. Each has another page of the seed posts, and needs no connection.
-async fn hold(store: Store, Path(queries): Path<i64>) -> Result<()> {
+async fn hold(State(store): State<Store>, Path(queries): Path<i64>) -> Result<()> {
     static TASKS: Mutex<Option<JoinSet<()>>> = Mutex::const_new(None);
     let mut tasks = TASKS.lock().await;
     let tasks = tasks.get_or_insert_default();
@@ -122,13 +132,21 @@ async fn hold(store: Store, Path(queries): Path<i64>) -> Result<()> {
     for number in 0..queries {
         let topic = number % TOPICS;
         let before = Some(SEED_POSTS - 4 * number);
-        let mut results = store.live(async move |tx| read_page(tx, topic, before).await).await?;
-        results.try_next().await?;
+        let store = store.clone();
+        let (opened, is_open) = oneshot::channel();
+        // Outside the handler, the queries are the application's own, and count as no connections.
         tasks.spawn(async move {
-            let result = results.try_next().await.map(drop);
-            eprintln!("a query that should only wait has yielded {result:?}");
+            let result = async {
+                let query = store.live(async move |tx| read_page(tx, topic, before).await);
+                let mut results = query.await?;
+                results.try_next().await?;
+                _ = opened.send(());
+                results.try_next().await.map(drop)
+            };
+            eprintln!("a query that should only wait has yielded {:?}", result.await);
             std::process::abort();
         });
+        is_open.await.map_err(Error::internal)?;
     }
     Ok(())
 }
