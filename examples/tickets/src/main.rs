@@ -70,8 +70,8 @@ fn main() -> ExitCode {
         .route("/", get(Html(include_str!("index.html"))))
         .route("/live.js", get(hearth::live_script))
         .route("/accounts", post(sign_up))
-        .route("/accounts/me", get(async |buyer: Buyer| Json(buyer.id)))
         .route("/shows/{show}", put(announce).route_layer(Role::Write).get(sales))
+        .route("/shows/{show}/alias", get(own_alias))
         .route("/shows/{show}/map", get(seat_map))
         .route("/shows/{show}/seats", get(taken_seats))
         .route("/shows/{show}/seats/{seat}", put(hold).delete(release))
@@ -117,12 +117,21 @@ async fn read_seat_map(tx: &Transaction, name: String) -> Result<Value> {
         json!({
             "seat": ticket.value.seat,
             "is_sold": ticket.value.is_sold,
-            // Each page finds its own tickets. An ID is no credential.
-            "buyer": ticket.value.buyer,
+            "buyer": alias(ticket.value.buyer, &name),
             "expires_at_ms": ticket.expires_in.map(|left| (now + left).as_millis()),
         })
     }));
     Ok(json!({"show": show, "tickets": tickets}))
+}
+
+/// Returns the name by which a page finds its own tickets in the map. Everyone sees the map, and must
+/// not recognize a buyer in another show.
+fn alias(buyer: Id, show: &str) -> String {
+    hash(&format!("{buyer} {show}"))
+}
+
+async fn own_alias(buyer: Buyer, Path(show): Path<String>) -> String {
+    alias(buyer.id, &show)
 }
 
 /// Returns the token of a new account.
