@@ -13,7 +13,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use hearthdb_api::cluster::ClusterClock;
 use tokio::runtime::Handle;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 
 pub use crate::error::UnloggedError;
 pub use crate::index::declaration::Declaration;
@@ -82,10 +82,10 @@ pub trait Subscription: Send {
     /// Waits until the `reads` of the last run are no longer valid.
     fn changed<'a>(&'a mut self, reads: &'a ReadSet) -> BoxFuture<'a, Result<()>>;
     /// Makes this the subscription of a shared query. It needs no further round trip to the leader.
-    fn join(&mut self) -> BoxFuture<'_, Result<Sharing>>;
+    fn share(&mut self) -> BoxFuture<'_, Result<Sharing>>;
     /// Checks whether another subscription's run, which made `reads` at `revision`, can be the first
     /// result of this one. If so, returns a revision that is linearizable and has that result.
-    fn confirm<'a>(
+    fn reuse<'a>(
         &'a mut self,
         reads: &'a ReadSet,
         revision: u64,
@@ -108,13 +108,13 @@ pub struct Run {
 }
 
 /// The permission to work for a live query. It ends when this is dropped, or when the node's time for it
-/// is over and no upgrade of `permit` exists.
+/// is over and no upgrade of `computing` exists.
 #[derive(Debug)]
 pub struct Turn {
     /// To be upgraded during each poll of the work.
-    pub permit: Weak<OwnedSemaphorePermit>,
-    /// Tells the node when it is dropped.
-    pub end: oneshot::Sender<()>,
+    pub computing: Weak<()>,
+    /// Nothing is sent. Dropping it tells the node.
+    pub drop_signal: oneshot::Sender<()>,
 }
 
 /// The place of a shared query in its node.

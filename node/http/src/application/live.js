@@ -4,7 +4,7 @@
 //
 // onResult(value, position)  The page is current. `position` is a value for the header Hearth-Position.
 // onStale(problem)           It no longer is, and the script reconnects. `problem.detail` has the reason.
-//                            If the server has sent one, `problem.status` and `problem.code` are set too.
+//                            A response adds `problem.status`, and an error of Hearth `problem.code`.
 //
 // Other options, such as `headers`, go to `fetch`. Unlike `EventSource`, that can send a token, shows the
 // status of a refusal, and tells a slow result from a dead connection.
@@ -14,7 +14,7 @@ const SILENCE_MS_MAX = 15_000;
 const RETRY_MS_MIN = 500;
 const RETRY_MS_MAX = 8_000;
 
-export function live(url, { onResult, onStale = () => {}, ...options }) {
+export function live(url, { onResult, onStale = () => {}, signal, ...options }) {
   let connection;
   let timer;
   let isStopped = false;
@@ -73,10 +73,13 @@ export function live(url, { onResult, onStale = () => {}, ...options }) {
     timer = setTimeout(connect, retryMs * (0.5 + Math.random() / 2));
   }
 
-  connect();
-  return () => {
+  function stop() {
     isStopped = true;
     clearTimeout(timer);
-    connection.abort();
-  };
+    connection?.abort();
+  }
+
+  signal?.addEventListener('abort', stop);
+  if (!signal?.aborted) connect();
+  return stop;
 }

@@ -40,7 +40,7 @@ const HEARTBEAT: Bytes = Bytes::from_static(b"event: heartbeat\ndata: {}\n\n");
 /// | `heartbeat` | `{}` | after five seconds without an event |
 /// | `error` | the problem details that a handler would have sent | as the last event |
 ///
-/// Results over 32 KiB that clients have not read yet may take half of `http.buffer_bytes_max`. A further
+/// Results over 32 KiB that are shared or not read yet may take half of `http.buffer_bytes_max`. A further
 /// one is the error `overloaded`. If the first result is an error, the response is that error.
 pub fn sse(results: impl Stream<Item = Result<impl LiveResult>> + Send + 'static) -> Response {
     let buffers = LocalStore::event_buffers_of_handler();
@@ -127,7 +127,7 @@ impl<R: Serialize> LiveResult for SharedResult<R> {
     }
 
     fn encode(&self, buffers: Option<&EventBuffers>) -> Result<(Bytes, u64)> {
-        self.encoding().get_or_init(|| encode(self.value(), buffers)).clone()
+        self.encoding(|| encode(self.value(), buffers))
     }
 }
 

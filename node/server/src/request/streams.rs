@@ -34,7 +34,7 @@ pub struct Streams {
     budget: Budget,
     api_connections: Budget,
     app_connections: Option<Budget>,
-    pub(crate) event_buffers: EventBuffers,
+    event_units: Arc<Budget>,
     open_streams: IntGauge,
     /// Streams dropped because events were compacted before the client received them.
     overflows: IntCounter,
@@ -81,7 +81,7 @@ impl Streams {
             budget: Budget::new(limits.streams_max),
             api_connections: for_streams(resources.connections_max),
             app_connections: resources.app_connections_max.map(for_streams),
-            event_buffers: EventBuffers(Arc::new(Budget::new(event_units.max(1)))),
+            event_units: Arc::new(Budget::new(event_units.max(1))),
             open_streams: open,
             overflows: dropped.with_label_values(&["overflow"]),
             write_timeouts: dropped.with_label_values(&["write_timeout"]),
@@ -105,6 +105,11 @@ impl Streams {
     /// Returns how long a stream may be idle before it sends a heartbeat.
     pub fn heartbeat_interval(&self) -> Duration {
         self.limits.heartbeat_interval
+    }
+
+    /// Returns the memory for the events of `principal`.
+    pub(crate) fn event_buffers(&self, principal: Option<&str>) -> EventBuffers {
+        EventBuffers { units: Arc::clone(&self.event_units), principal: principal.map(Arc::from) }
     }
 
     /// Acquires a permit for a stream that needs no connection of its own, such as one in gRPC.
@@ -150,10 +155,13 @@ impl Streams {
     }
 }
 
-/// The memory for large results of live queries that their clients have not read yet. It is apart from
-/// the [buffers](crate::request::buffers) of requests, so that subscribers cannot starve those.
+/// One principal's share of the memory for large results of live queries. That is apart from the
+/// [buffers](crate::request::buffers) of requests, so that subscribers cannot starve those.
 #[derive(Clone)]
-pub struct EventBuffers(Arc<Budget>);
+pub struct EventBuffers {
+    units: Arc<Budget>,
+    principal: Option<Arc<str>>,
+}
 
 impl EventBuffers {
     /// Charges `event` until the result and all its clones are dropped.
@@ -169,12 +177,14 @@ impl EventBuffers {
         if event.len() <= UNCHARGED_EVENT_BYTES_MAX {
             return Ok(event.into());
         }
-        let Some(permit) = self.0.try_acquire(None, event.len().div_ceil(EVENT_UNIT_BYTES)) else {
+        let principal = self.principal.as_deref();
+        let units = event.len().div_ceil(EVENT_UNIT_BYTES);
+        let Some(permit) = self.units.try_acquire(principal, units) else {
             let detail = format!(
-                "a result of {} bytes does not fit beside those that subscribers have not read yet; \
-                 the limit is {} bytes. Retry later, or raise http.buffer_bytes_max",
+                "a result of {} bytes does not fit beside the shared and the unread results of other \
+                 subscribers; the limit is {} bytes. Retry later, or raise http.buffer_bytes_max",
                 event.len(),
-                self.0.limit(None) * EVENT_UNIT_BYTES
+                self.units.limit(principal) * EVENT_UNIT_BYTES
             );
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::BufferBytes));
         };

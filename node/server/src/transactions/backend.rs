@@ -71,16 +71,16 @@ impl Subscription for LocalSubscription {
         Box::pin(async move { Ok(self.changed(reads).await?) })
     }
 
-    fn join(&mut self) -> BoxFuture<'_, Result<Sharing>> {
-        Box::pin(async move { Ok(self.join().await?) })
+    fn share(&mut self) -> BoxFuture<'_, Result<Sharing>> {
+        Box::pin(async move { Ok(self.share().await?) })
     }
 
-    fn confirm<'a>(
+    fn reuse<'a>(
         &'a mut self,
         reads: &'a ReadSet,
         revision: u64,
     ) -> BoxFuture<'a, Result<Option<u64>>> {
-        Box::pin(async move { Ok(self.confirm(reads, revision).await?) })
+        Box::pin(async move { Ok(self.reuse(reads, revision).await?) })
     }
 
     fn fork(&self) -> Result<Box<dyn Subscription>> {

@@ -4,7 +4,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use hearthdb_state::command::context::Fence;
-use hearthdb_state::command::principal::APPLICATION_PRINCIPAL;
 use hearthdb_state::state::contents::State;
 use hearthdb_store::Store;
 use hearthdb_store::backend::Written;
@@ -35,6 +34,8 @@ pub struct LocalStore {
     writes: WriteCounts,
     /// Set on the store of a request that is behind the layer `LocalReads`.
     position: OnceLock<Arc<Position>>,
+    /// Those of the principal whose stream this request has opened.
+    event_buffers: OnceLock<EventBuffers>,
     /// The store that counts the writes of this one, and has its position.
     parent: Option<Arc<Self>>,
 }
@@ -76,6 +77,7 @@ impl LocalStore {
             is_current: false,
             writes: WriteCounts::default(),
             position: OnceLock::new(),
+            event_buffers: OnceLock::new(),
             parent: None,
         }
     }
@@ -151,21 +153,21 @@ impl LocalStore {
         }
     }
 
-    /// Admits a watch or a live query. Unless it is the application's own, it occupies a connection.
-    pub(super) fn stream_permit(&self, caller: &Caller) -> Result<StreamPermit, Problem> {
+    /// Admits a watch or a live query. Each counts as a connection, because even one of the
+    /// application's own may serve a WebSocket.
+    pub(super) fn admit_stream(caller: &Caller) -> Result<StreamPermit, Problem> {
         let streams = &caller.node.streams;
         let principal = caller.principal_name();
-        let is_in_handler = HANDLER_STORE.try_with(|_| ()).is_ok();
-        if principal == Some(APPLICATION_PRINCIPAL) && !is_in_handler {
-            return streams.acquire(principal);
-        }
+        // Outside a handler, no response is made of the stream.
+        _ = HANDLER_STORE.try_with(|handler| {
+            handler.event_buffers.get_or_init(|| streams.event_buffers(principal));
+        });
         streams.acquire_on(Listener::Application, principal)
     }
 
-    /// Returns the memory for events of the node whose handler calls this.
+    /// Returns the memory for the events of the stream that the calling handler has opened.
     pub fn event_buffers_of_handler() -> Option<EventBuffers> {
-        let node = HANDLER_STORE.try_with(|store| store.scheduler.node.upgrade()).ok()??;
-        Some(node.streams.event_buffers.clone())
+        HANDLER_STORE.try_with(|handler| handler.event_buffers.get().cloned()).ok()?
     }
 
     pub(super) fn check_fence(&self, view: &State) -> Result<(), Problem> {

@@ -32,7 +32,7 @@ impl LocalStore {
         after: Option<u64>,
     ) -> Result<Changes, Problem> {
         let (caller, range) = (self.caller().await?, KeyRange::prefix(prefix));
-        let permit = self.stream_permit(&caller)?;
+        let permit = LocalStore::admit_stream(&caller)?;
         let revision = self.authorized_view(&caller, &range, false, None).await?.revision();
         let watch = LocalWatch {
             watcher: open_watcher(&caller, range, EventId::end_of(after.unwrap_or(revision)))

@@ -115,7 +115,7 @@ where
         let result = {
             let mut closure = pin!(tx.run(query.clone()));
             poll_fn(|context| {
-                let _permit = turn.as_ref().map(|turn| turn.permit.upgrade());
+                let _computing = turn.as_ref().map(|turn| turn.computing.upgrade());
                 closure.as_mut().poll(context)
             })
             .await

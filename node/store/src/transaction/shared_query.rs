@@ -7,7 +7,7 @@
 //! | The group | The joiner's first result |
 //! |---|---|
 //! | Nothing that it read has changed by 12 | is the published value, with revision 12 |
-//! | Something has changed | is the next one that is published, for which the joiner asks |
+//! | Something has changed | comes from the joiner's own run, because a request must not wait for a turn |
 //! | does not exist, or has failed | comes from the joiner's own run, which starts a new group |
 //!
 //! The first result is therefore linearizable, and so is an error in its place.
@@ -16,8 +16,8 @@ use std::any::{Any, TypeId};
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::Hash;
-use std::panic::AssertUnwindSafe;
-use std::sync::{Arc, OnceLock, Weak};
+use std::panic::{AssertUnwindSafe, resume_unwind};
+use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
@@ -25,7 +25,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream, StreamExt};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 
 use crate::backend::{Sharing, Subscription, WirePosition};
 use crate::transaction::Transaction;
@@ -34,9 +34,6 @@ use crate::{Code, Error, Result, Store};
 
 /// The function of a [shared query](Store::live_shared). Every
 /// `async fn(&Transaction, A) -> Result<R>` whose future is `Send` implements this.
-#[diagnostic::on_unimplemented(
-    note = "a shared query is an `async fn name(tx: &Transaction, argument: A) -> hearth::Result<R>`"
-)]
 pub trait QueryFn<'a, A, R>: Copy + Send + Sync + 'static {
     #[doc(hidden)]
     fn call(self, tx: &'a Transaction, argument: A) -> BoxFuture<'a, Result<R>>;
@@ -75,10 +72,13 @@ impl<R> SharedResult<R> {
         WirePosition { revision: self.revision, ..self.publication.run.position }.to_string()
     }
 
-    /// Returns the place in which the subscribers share the encoding of the value.
+    /// Returns the encoding that the subscribers share, with its hash. A failure is not kept.
     #[doc(hidden)]
-    pub fn encoding(&self) -> &OnceLock<Result<(Bytes, u64)>> {
-        &self.publication.encoding
+    pub fn encoding(&self, encode: impl FnOnce() -> Result<(Bytes, u64)>) -> Result<(Bytes, u64)> {
+        match &mut *self.publication.encoding.lock() {
+            Some(encoding) => Ok(encoding.clone()),
+            none => Ok(none.insert(encode()?).clone()),
+        }
     }
 }
 
@@ -114,8 +114,9 @@ impl Store {
     /// # Ok(()) }
     /// ```
     ///
-    /// Pass several arguments as a tuple, and none as `()`. The function cannot capture a variable, so
-    /// one user's data cannot reach another by mistake. A closure that does is refused by `cargo build`:
+    /// Pass a named `async fn`. It has one owned argument: a tuple for several, or `()` for none. It
+    /// cannot capture a variable, so one user's data cannot reach another by mistake. A closure that
+    /// does is refused by `cargo build`:
     ///
     /// ```compile_fail,E0080
     /// # use hearth::{Result, Store, Transaction};
@@ -150,22 +151,32 @@ impl Store {
             );
         }
         let mut subscription = self.backend()?.clone().subscribe().await?;
-        let sharing = subscription.join().await?;
+        let sharing = subscription.share().await?;
         let key = GroupKey {
             function: TypeId::of::<F>(),
             authorization: sharing.authorization.clone(),
             argument,
         };
-        let (group, first) = loop {
-            if let Some(group) = sharing.queries.find(&key)
-                && let Some(first) = group.first_result(&mut *subscription).await?
-            {
-                break (group, first);
-            }
-            let first = evaluate(&mut *subscription, query, &key.argument).await?;
-            if let Some(group) = Group::start(&sharing, &key, query, subscription.fork()?, &first) {
-                break (group, SharedResult { revision: first.revision(), publication: first });
-            }
+        let (group, first) = if let Some(group) = sharing.queries.find(&key)
+            && let Some(first) = group.reuse_latest(&mut *subscription).await?
+        {
+            (group, first)
+        } else {
+            // In a task of its own, the run cannot see the task-local variables of this request.
+            let mut task = JoinSet::new();
+            let argument = key.argument.clone();
+            let run =
+                async move { (evaluate(&mut *subscription, query, &argument).await, subscription) };
+            task.spawn_on(run, &sharing.runtime);
+            let first;
+            (first, subscription) = match task.join_next().await {
+                Some(Ok(outcome)) => outcome,
+                Some(Err(error)) if error.is_panic() => resume_unwind(error.into_panic()),
+                _ => return Err(stopped()),
+            };
+            let first = first?;
+            let group = Group::start_or_join(&sharing, &key, query, subscription.fork()?, &first);
+            (group, SharedResult { revision: first.revision(), publication: first })
         };
         let subscriber = Subscriber {
             latest: group.latest.clone(),
@@ -180,10 +191,14 @@ impl Store {
     }
 }
 
+fn stopped() -> Error {
+    Error::new(Code::NoLeader, "this node has stopped. Use another one")
+}
+
 /// One run, as its subscribers share it.
 struct Publication<R> {
     run: Evaluation<R>,
-    encoding: OnceLock<Result<(Bytes, u64)>>,
+    encoding: Mutex<Option<(Bytes, u64)>>,
 }
 
 impl<R> Publication<R> {
@@ -209,7 +224,7 @@ where
     let closure = async move |tx: &Transaction| query.call(tx, argument).await;
     Box::pin(async move {
         let run = run(subscription, &closure).await?;
-        Ok(Arc::new(Publication { run, encoding: OnceLock::new() }))
+        Ok(Arc::new(Publication { run, encoding: Mutex::default() }))
     })
 }
 
@@ -231,14 +246,14 @@ struct Group<A: Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> {
 }
 
 impl<A: Clone + Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> Group<A, R> {
-    /// Starts a group with its `first` result, unless another subscriber has done so meanwhile.
-    fn start(
+    /// Starts a group with a subscriber's `first` result. If one exists, asks that for a new run.
+    fn start_or_join(
         sharing: &Sharing,
         key: &GroupKey<A>,
         query: impl for<'a> QueryFn<'a, A, R>,
         subscription: Box<dyn Subscription>,
         first: &Arc<Publication<R>>,
-    ) -> Option<Arc<Self>> {
+    ) -> Arc<Self> {
         let (publisher, latest) = watch::channel(Ok(Arc::clone(first)));
         let rerun = Arc::new(Notify::new());
         let argument = key.argument.clone();
@@ -250,7 +265,7 @@ impl<A: Clone + Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> Gro
             rerun,
             task: sharing.runtime.spawn(task).abort_handle(),
         });
-        let (is_first, _rival) = sharing.queries.with_groups(|groups| {
+        let (is_first, rival) = sharing.queries.with_groups(|groups| {
             let rival = groups.get(key).and_then(Weak::upgrade);
             let is_first = rival.as_ref().is_none_or(|rival: &Arc<Self>| rival.has_ended());
             if is_first {
@@ -259,27 +274,20 @@ impl<A: Clone + Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> Gro
             // The rival is dropped after the lock is released, because its `drop` takes it.
             (is_first, rival)
         });
-        is_first.then_some(group)
+        let Some(existing) = rival.filter(|_| !is_first) else { return group };
+        existing.rerun.notify_one();
+        existing
     }
 
     fn has_ended(&self) -> bool {
         self.latest.has_changed().is_err() || self.latest.borrow().is_err()
     }
 
-    /// Returns the first result for a joiner, or `None` if the group has ended.
-    async fn first_result(&self, joiner: &mut dyn Subscription) -> Result<Option<SharedResult<R>>> {
-        let mut latest = self.latest.clone();
-        loop {
-            let Ok(publication) = latest.borrow_and_update().clone() else { return Ok(None) };
-            let confirmed = joiner.confirm(&publication.run.reads, publication.revision()).await?;
-            if let Some(revision) = confirmed {
-                return Ok(Some(SharedResult { publication, revision }));
-            }
-            self.rerun.notify_one();
-            if latest.changed().await.is_err() {
-                return Ok(None);
-            }
-        }
+    /// Returns the latest result, if it can be the first of a joiner.
+    async fn reuse_latest(&self, joiner: &mut dyn Subscription) -> Result<Option<SharedResult<R>>> {
+        let Ok(publication) = self.latest.borrow().clone() else { return Ok(None) };
+        let revision = joiner.reuse(&publication.run.reads, publication.revision()).await?;
+        Ok(revision.map(|revision| SharedResult { publication, revision }))
     }
 }
 
@@ -332,7 +340,7 @@ impl<A: Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> Subscriber<
             latest.as_ref().map_or(true, |publication| publication.revision() > revision)
         };
         if self.latest.wait_for(is_newer).await.is_err() {
-            return Err(Error::new(Code::NoLeader, "this node has stopped. Use another one"));
+            return Err(stopped());
         }
         // Thousands of subscribers that all send at once would delay requests.
         let _turn = self.subscription.wait_for_turn().await;

@@ -7,13 +7,15 @@ use axum::extract::Path;
 use axum::http::Version;
 use axum::response::Response;
 use axum::routing::get;
-use hearth::testing::Cluster;
-use hearth::{App, Key, Result, Store, Transaction};
+use futures_util::StreamExt;
+use hearth::{App, Code, Key, Result, Role, Store, Transaction};
+use hearthdb_testkit::http::Client;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::{EventStream, next};
 use crate::http::{Connection, VERSIONS, request};
+use crate::roles::{TOKENS, token};
 use crate::{address, api, client, empty_app, start, wait_until, within_timeout};
 
 const COUNT: Key<u64> = Key::new("count");
@@ -29,10 +31,16 @@ fn app() -> App {
     let shared = async |store: Store, Path(bytes)| -> Result<Response> {
         Ok(hearth::sse(store.live_shared(padded_count, bytes).await?))
     };
+    let keep = async |store: Store, Path(bytes)| -> Result<()> {
+        tokio::spawn(store.live_shared(padded_count, bytes).await?.count());
+        Ok(())
+    };
     let router = Router::new()
+        .route("/keep/{bytes}", get(keep))
         .route("/", get("a page"))
         .route("/own/{bytes}", get(own))
-        .route("/shared/{bytes}", get(shared));
+        .route("/shared/{bytes}", get(shared))
+        .route("/private/{bytes}", get(own).route_layer(Role::Read));
     empty_app().serve(router)
 }
 
@@ -49,8 +57,8 @@ async fn subscribe_without_reading(url: &str, path: &str) -> (u16, BufReader<Tcp
     (line[9..12].parse().unwrap(), stream)
 }
 
-async fn refusals(cluster: &Cluster, key: &str) -> u64 {
-    let metrics = api(cluster, 0).metrics().await.unwrap();
+async fn refusals(api: Client, key: &str) -> u64 {
+    let metrics = api.metrics().await.unwrap();
     let series = format!("hearth_http_rejected_total{{key=\"{key}\"");
     let line = metrics.lines().find(|line| line.starts_with(&series)).unwrap();
     line.rsplit_once(' ').unwrap().1.parse().unwrap()
@@ -72,9 +80,7 @@ async fn streams_leave_connections_to_other_clients() {
         }
         assert_eq!(subscribe_without_reading(&url, path).await.0, 429, "{path}");
         client(&cluster, 0).request_ok("GET /", "").await.unwrap();
-        assert_eq!(refusals(&cluster, key).await, 1);
-        // The application's own queries need no connection.
-        cluster.store(0).live(async |_| Ok(())).await.map(drop).unwrap();
+        assert_eq!(refusals(api(&cluster, 0), key).await, 1);
 
         open.pop();
         wait_until("a subscriber is admitted", async || {
@@ -84,11 +90,25 @@ async fn streams_leave_connections_to_other_clients() {
     }
 }
 
+/// The node cannot tell whether they serve WebSockets.
+#[tokio::test]
+async fn queries_of_the_application_count_as_connections() {
+    let cluster = start(1, app, &["--app-connections-max=16"]).await;
+    let store = cluster.store(0);
+    let mut open = Vec::new();
+    for _ in 0..10 {
+        open.push(store.live_shared(padded_count, 0).await.unwrap());
+    }
+    assert_eq!(store.live_shared(padded_count, 0).await.err().unwrap().code(), Code::Overloaded);
+}
+
 #[tokio::test]
 async fn unread_results_are_bounded_and_a_shared_one_counts_once() {
-    // Half of it holds three results.
-    let cluster = start(1, app, &["--http-buffer-bytes-max=8MiB"]).await;
+    // The public share of half of it holds three results.
+    let cluster = start(1, app, &["--http-buffer-bytes-max=11MiB", TOKENS]).await;
     let url = cluster.url(0);
+    // The subscriber that `/keep` leaves open is not affected when an encoding is refused.
+    client(&cluster, 0).request_ok("GET /keep/1300001", "").await.unwrap();
     let mut open = Vec::new();
     for path in [["/shared/1300000"; 5].as_slice(), &["/own/1300000"; 2]].concat() {
         let (status, stream) = subscribe_without_reading(&url, path).await;
@@ -98,7 +118,12 @@ async fn unread_results_are_bounded_and_a_shared_one_counts_once() {
     assert_eq!(subscribe_without_reading(&url, "/own/1300000").await.0, 429);
     assert_eq!(subscribe_without_reading(&url, "/shared/1300001").await.0, 429);
     assert_eq!(subscribe_without_reading(&url, "/own/100").await.0, 200);
-    assert_eq!(refusals(&cluster, "http.buffer_bytes_max").await, 2);
+    let admin = api(&cluster, 0).with_token(Some(&token("3")));
+    assert_eq!(refusals(admin, "http.buffer_bytes_max").await, 2);
+    let mut connection = Connection::open(address(&cluster, 0), Version::HTTP_11).await;
+    let bearer = format!("Bearer {}", token("3"));
+    let private = request("GET /private/1300000", &[("authorization", &bearer)], ());
+    assert_eq!(connection.send(private).await.unwrap().status(), 200);
 
     open.pop();
     wait_until("a large result is sent", async || {

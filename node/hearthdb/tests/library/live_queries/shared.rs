@@ -137,3 +137,15 @@ async fn a_joiner_is_served_after_the_history_was_compacted() -> Result<()> {
     assert_eq!(next(&mut joiner).await?.revision(), revision);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_run_cannot_see_the_task_local_variables_of_a_subscriber() -> Result<()> {
+    tokio::task_local!(static USER: u64);
+    async fn user(_: &Transaction, (): ()) -> Result<Option<u64>> {
+        Ok(USER.try_get().ok())
+    }
+    let cluster = start(1, app, &[]).await;
+    let mut results = USER.scope(1, cluster.store(0).live_shared(user, ())).await?;
+    assert_eq!(*next(&mut results).await?.value(), None);
+    Ok(())
+}

@@ -86,7 +86,7 @@ pub(super) struct LocalSubscription {
 impl LocalSubscription {
     pub(super) async fn open(store: Arc<LocalStore>) -> Result<Self, Problem> {
         let caller = store.caller().await?;
-        let permit = store.stream_permit(&caller)?;
+        let permit = LocalStore::admit_stream(&caller)?;
         setup::wait_for_indexes(&caller.node).await;
         Ok(Self::new(store, &caller, Some(permit)))
     }
@@ -154,7 +154,7 @@ impl LocalSubscription {
     }
 
     pub(super) fn wait_for_turn(&self) -> BoxFuture<'static, Turn> {
-        self.queries().turns.wait()
+        self.queries().turns.wait(self.store.authorization.principal_name())
     }
 
     /// Waits until the `reads` of the last run would have other results.
@@ -193,7 +193,7 @@ impl LocalSubscription {
         Ok(previous.is_some_and(|revision| is_unchanged_in(&view, reads, revision)))
     }
 
-    pub(super) async fn join(&mut self) -> Result<Sharing, Problem> {
+    pub(super) async fn share(&mut self) -> Result<Sharing, Problem> {
         let caller = self.catch_up().await?;
         self.is_shared = true;
         self.queries().shared_subscribers.inc();
@@ -204,7 +204,7 @@ impl LocalSubscription {
         })
     }
 
-    pub(super) async fn confirm(
+    pub(super) async fn reuse(
         &mut self,
         reads: &ReadSet,
         revision: u64,
