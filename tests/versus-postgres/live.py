@@ -32,8 +32,6 @@ KIB = 1024
 def live(bed, options):
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
-    # The default follows the file descriptors, which the waiting queries do not need.
-    bed.environment["HEARTH_APP_CONNECTIONS_MAX"] = str(2 * WAITING_QUERIES)
     hearth = start_hearth(bed)
     [on_postgres] = start_on_postgres(Postgres(bed, options.postgres or find_postgres()))
     waiting_queries(hearth, options)

@@ -216,7 +216,11 @@ async fn handle(
     part.set_weight(1);
     let (activity, connection) = (&part.activity, &part.activity.connection);
     let Ok(mut response) = connection.route(request).await;
-    if is_connect && response.status().is_success() {
+    let is_tunnel = is_connect && response.status().is_success();
+    if is_tunnel || response.status().is_informational() {
+        connection.mark_upgraded();
+    }
+    if is_tunnel {
         // hyper does not report the end of a tunnel, so the connection is never idle again.
         activity.awaited.fetch_add(1, Relaxed);
     } else if connection.server.node.is_stopping()

@@ -84,6 +84,7 @@ pub struct Connection {
     pub(super) is_long_poll: AtomicBool,
     /// Whether the socket has yet to get [`UNSENT_BYTES_MAX`].
     needs_unsent_limit: AtomicBool,
+    upgrade_token: OnceLock<Arc<()>>,
     pub throttle: Throttle,
     secrets: SecretCache,
     /// The store of the last request to the application.
@@ -119,6 +120,7 @@ impl Connection {
             is_stalled: AtomicBool::default(),
             is_long_poll: AtomicBool::default(),
             needs_unsent_limit: AtomicBool::default(),
+            upgrade_token: OnceLock::new(),
             throttle: Throttle::new(),
             secrets: SecretCache::default(),
             public_store: Mutex::default(),
@@ -136,6 +138,11 @@ impl Connection {
             response.headers_mut().remove(CONTENT_LENGTH);
         }
         response
+    }
+
+    /// Counts this connection as one that was upgraded, until it ends.
+    pub(super) fn mark_upgraded(&self) {
+        self.upgrade_token.get_or_init(|| Arc::clone(&self.server.node.streams.upgrade_token));
     }
 
     /// Routes a request. The returned future handles it.

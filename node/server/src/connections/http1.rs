@@ -46,6 +46,7 @@ pub(super) async fn handle(
         connection.enable_linger();
     }
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        connection.mark_upgraded();
         connection.set_multiplexed();
     } else if connection.server.node.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race

@@ -34,6 +34,8 @@ pub struct Streams {
     budget: Budget,
     api_connections: Budget,
     app_connections: Option<Budget>,
+    /// Has a clone for each connection that was upgraded, as to a WebSocket.
+    pub(crate) upgrade_token: Arc<()>,
     event_units: Arc<Budget>,
     open_streams: IntGauge,
     /// Streams dropped because events were compacted before the client received them.
@@ -81,6 +83,7 @@ impl Streams {
             budget: Budget::new(limits.streams_max),
             api_connections: for_streams(resources.connections_max),
             app_connections: resources.app_connections_max.map(for_streams),
+            upgrade_token: Arc::default(),
             event_units: Arc::new(Budget::new(event_units.max(1))),
             open_streams: open,
             overflows: dropped.with_label_values(&["overflow"]),
@@ -136,22 +139,41 @@ impl Streams {
         listener: Listener,
         principal: Option<&str>,
     ) -> Result<StreamPermit, Problem> {
-        let (connections, limit) = match &self.app_connections {
+        let mut permit = self.acquire(principal)?;
+        let connection = self.connections(listener).0.try_acquire(principal, 1);
+        permit.connection =
+            Some(connection.ok_or_else(|| self.no_connection(listener, principal))?);
+        Ok(permit)
+    }
+
+    /// Acquires a permit for a stream that the application opens outside a handler. It usually has no
+    /// connection, but may serve a WebSocket. It is therefore refused while those have their share.
+    pub(crate) fn acquire_own(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
+        let (connections, _) = self.connections(Listener::Application);
+        let upgraded = Arc::strong_count(&self.upgrade_token) - 1;
+        let free = connections.limit(None).saturating_sub(connections.used());
+        if upgraded > connections.limit(principal).min(free) {
+            return Err(self.no_connection(Listener::Application, principal));
+        }
+        self.acquire(principal)
+    }
+
+    fn connections(&self, listener: Listener) -> (&Budget, Limit) {
+        match &self.app_connections {
             Some(budget) if listener == Listener::Application => (budget, Limit::AppConnections),
             _ => (&self.api_connections, Limit::Connections),
-        };
-        let mut permit = self.acquire(principal)?;
-        permit.connection = connections.try_acquire(principal, 1);
-        if permit.connection.is_none() {
-            let detail = format!(
-                "the limit of {} connections for streams and lock waits has been reached. Use \
-                 another node, or raise {}",
-                connections.limit(principal),
-                limit.key()
-            );
-            return Err(Problem::new(Code::Overloaded, detail).with_limit(limit));
         }
-        Ok(permit)
+    }
+
+    fn no_connection(&self, listener: Listener, principal: Option<&str>) -> Problem {
+        let (connections, limit) = self.connections(listener);
+        let detail = format!(
+            "the limit of {} connections for streams and lock waits has been reached. Use another \
+             node, or raise {}",
+            connections.limit(principal),
+            limit.key()
+        );
+        Problem::new(Code::Overloaded, detail).with_limit(limit)
     }
 }
 

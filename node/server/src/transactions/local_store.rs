@@ -4,9 +4,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use hearthdb_state::command::context::Fence;
+use hearthdb_state::command::principal::APPLICATION_PRINCIPAL;
 use hearthdb_state::state::contents::State;
 use hearthdb_store::Store;
 use hearthdb_store::backend::Written;
+use parking_lot::Mutex;
 
 use crate::request::access::authorization::Authorization;
 use crate::request::caller::Caller;
@@ -34,8 +36,8 @@ pub struct LocalStore {
     writes: WriteCounts,
     /// Set on the store of a request that is behind the layer `LocalReads`.
     position: OnceLock<Arc<Position>>,
-    /// Those of the principal whose stream this request has opened.
-    event_buffers: OnceLock<EventBuffers>,
+    /// Those of the principal of the last stream that a handler has opened.
+    event_buffers: Mutex<Option<EventBuffers>>,
     /// The store that counts the writes of this one, and has its position.
     parent: Option<Arc<Self>>,
 }
@@ -77,7 +79,7 @@ impl LocalStore {
             is_current: false,
             writes: WriteCounts::default(),
             position: OnceLock::new(),
-            event_buffers: OnceLock::new(),
+            event_buffers: Mutex::default(),
             parent: None,
         }
     }
@@ -153,21 +155,23 @@ impl LocalStore {
         }
     }
 
-    /// Admits a watch or a live query. Each counts as a connection, because even one of the
-    /// application's own may serve a WebSocket.
+    /// Admits a watch or a live query.
     pub(super) fn admit_stream(caller: &Caller) -> Result<StreamPermit, Problem> {
         let streams = &caller.node.streams;
         let principal = caller.principal_name();
-        // Outside a handler, no response is made of the stream.
-        _ = HANDLER_STORE.try_with(|handler| {
-            handler.event_buffers.get_or_init(|| streams.event_buffers(principal));
-        });
+        let record = |handler: &Arc<Self>| {
+            *handler.event_buffers.lock() = Some(streams.event_buffers(principal))
+        };
+        let is_in_handler = HANDLER_STORE.try_with(record).is_ok();
+        if principal == Some(APPLICATION_PRINCIPAL) && !is_in_handler {
+            return streams.acquire_own(principal);
+        }
         streams.acquire_on(Listener::Application, principal)
     }
 
-    /// Returns the memory for the events of the stream that the calling handler has opened.
+    /// Returns the memory for the events of the stream that the calling handler has last opened.
     pub fn event_buffers_of_handler() -> Option<EventBuffers> {
-        HANDLER_STORE.try_with(|handler| handler.event_buffers.get().cloned()).ok()?
+        HANDLER_STORE.try_with(|handler| handler.event_buffers.lock().clone()).ok()?
     }
 
     pub(super) fn check_fence(&self, view: &State) -> Result<(), Problem> {

@@ -38,6 +38,7 @@ fn app() -> App {
     let router = Router::new()
         .route("/keep/{bytes}", get(keep))
         .route("/", get("a page"))
+        .route("/tunnel", get(crate::handlers::tunnel))
         .route("/own/{bytes}", get(own))
         .route("/shared/{bytes}", get(shared))
         .route("/private/{bytes}", get(own).route_layer(Role::Read));
@@ -90,16 +91,23 @@ async fn streams_leave_connections_to_other_clients() {
     }
 }
 
-/// The node cannot tell whether they serve WebSockets.
 #[tokio::test]
-async fn queries_of_the_application_count_as_connections() {
+async fn queries_of_the_application_are_refused_only_while_websockets_have_their_share() {
     let cluster = start(1, app, &["--app-connections-max=16"]).await;
     let store = cluster.store(0);
-    let mut open = Vec::new();
-    for _ in 0..10 {
-        open.push(store.live_shared(padded_count, 0).await.unwrap());
+    let mut queries = Vec::new();
+    let mut tunnels = Vec::new();
+    for _ in 0..11 {
+        for _ in 0..2 {
+            queries.push(store.live_shared(padded_count, 0).await.unwrap());
+        }
+        let mut connection = Connection::open(address(&cluster, 0), Version::HTTP_11).await;
+        tunnels.push(connection.tunnel(&[]).await);
     }
     assert_eq!(store.live_shared(padded_count, 0).await.err().unwrap().code(), Code::Overloaded);
+    tunnels.pop();
+    wait_until("a query is admitted", async || store.live_shared(padded_count, 0).await.is_ok())
+        .await;
 }
 
 #[tokio::test]
