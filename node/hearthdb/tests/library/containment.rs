@@ -186,10 +186,13 @@ async fn a_blocked_node_hands_over_its_queue_and_still_commits_its_job() {
     let (app, mut attempts) = blocking_app(JOBS, gate);
     let cluster = start(2, app, &[]).await;
     let store = cluster.store(0);
-    for blocks in [true, false] {
-        write(&store, |tx| _ = tx.enqueue(JOBS, &blocks)).await.unwrap();
-        assert_eq!(within_timeout(attempts.recv()).await, Some((blocks, 1)));
-    }
+    write(&store, |tx| _ = tx.enqueue(JOBS, &true)).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some((true, 1)));
+    // Until all of its threads are taken, that node could claim the next job too.
+    let is_any_blocked = async || is_blocked(&cluster, 0).await || is_blocked(&cluster, 1).await;
+    wait_until("a node is blocked", is_any_blocked).await;
+    write(&store, |tx| _ = tx.enqueue(JOBS, &false)).await.unwrap();
+    assert_eq!(within_timeout(attempts.recv()).await, Some((false, 1)));
     drop(closed);
     let commits = async || store.get(COMMITS).await.unwrap().map(|entry| entry.value);
     wait_until("both jobs commit", async || commits().await == Some(2)).await;
