@@ -352,7 +352,7 @@ impl<A: Eq + Hash + Send + Sync + 'static, R: Send + Sync + 'static> Subscriber<
 
 type Groups<A, R> = HashMap<GroupKey<A>, Weak<Group<A, R>>>;
 
-/// The groups of a node. It has one [`Groups`] for each pair of types in the program.
+/// The groups of a node. It has one `Groups` for each pair of types in the program.
 #[derive(Debug, Default)]
 pub struct SharedQueries(Mutex<HashMap<TypeId, Box<dyn Any + Send>>>);
 

@@ -125,8 +125,10 @@ impl EventStream {
     /// Returns the ID and the data of the next result.
     async fn next_result(&mut self) -> (String, String) {
         let event = self.next_without_heartbeats().await.unwrap();
-        let (id, data) =
-            event.strip_prefix("id: ").and_then(|rest| rest.split_once("\ndata: ")).expect(&event);
+        let (id, data) = event
+            .strip_prefix("id: ")
+            .and_then(|rest| rest.split_once("\ndata: "))
+            .unwrap_or_else(|| panic!("{event}"));
         (id.to_owned(), data.to_owned())
     }
 }
