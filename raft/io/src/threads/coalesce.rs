@@ -13,6 +13,11 @@ use crate::threads::pipeline::Pipeline;
 /// Capacity of the queue of waiting callers. When it is full, further callers block.
 const QUEUE_CAPACITY: usize = 64 * 1024;
 
+/// While a request serves at most this many callers, waiting for more saves little.
+const FEW_CALLERS_MAX: usize = 2;
+/// The number of requests that may then overlap, whatever their latency.
+const FEW_CALLERS_DEPTH: usize = 4;
+
 /// Serves many concurrent callers with a single request.
 ///
 /// Callers that arrive while a request is in flight share the next request, never the current one,
@@ -25,24 +30,36 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
     /// Spawns the task that calls `request`, with one request in flight at a time. The task exits
     /// when the last handle is dropped.
     pub fn new<A: Future<Output = T> + Send>(request: impl Fn() -> A + Send + 'static) -> Self {
-        Self::pipelined(request, |_| false)
+        Self::spawn(request, |_| false, 1)
     }
 
-    /// Like [`Coalescer::new`], but requests overlap as a [`Pipeline`] allows. It learns the latency
-    /// from each response that `is_success`.
+    /// Like [`Coalescer::new`], but requests overlap while callers are few, and otherwise as a
+    /// [`Pipeline`] allows. That learns the latency from each response that `is_success`.
     pub fn pipelined<A: Future<Output = T> + Send>(
         request: impl Fn() -> A + Send + 'static,
         is_success: fn(&T) -> bool,
+    ) -> Self {
+        Self::spawn(request, is_success, FEW_CALLERS_DEPTH)
+    }
+
+    fn spawn<A: Future<Output = T> + Send>(
+        request: impl Fn() -> A + Send + 'static,
+        is_success: fn(&T) -> bool,
+        few_callers_depth: usize,
     ) -> Self {
         let (sender, mut queue) = mpsc::channel::<oneshot::Sender<T>>(QUEUE_CAPACITY);
         tokio::spawn(async move {
             let (mut in_flight, mut pipeline) = (FuturesUnordered::new(), Pipeline::default());
             let mut waiters = Vec::new();
+            let mut last_callers = 0;
             loop {
-                let (is_idle, overlap_at) =
-                    (in_flight.is_empty(), pipeline.overlap_at(in_flight.len(), Duration::ZERO));
+                let depth = if last_callers <= FEW_CALLERS_MAX { few_callers_depth } else { 1 };
+                let starts_at_once = in_flight.len() < depth;
+                let overlap_at = pipeline.overlap_at(in_flight.len(), Duration::ZERO);
                 let next_callers = async {
-                    if let Some(at) = overlap_at.filter(|at| !is_idle && *at > Instant::now()) {
+                    if let Some(at) =
+                        overlap_at.filter(|at| !starts_at_once && *at > Instant::now())
+                    {
                         sleep_until(at).await;
                     }
                     queue.recv_many(&mut waiters, QUEUE_CAPACITY).await > 0
@@ -55,12 +72,13 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
                         }
                         continue;
                     }
-                    true = next_callers, if is_idle || overlap_at.is_some() => {}
+                    true = next_callers, if starts_at_once || overlap_at.is_some() => {}
                     else => return,
                 }
                 // Callers whose input has arrived join this request instead of causing another.
                 tokio::task::yield_now().await;
                 waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(QUEUE_CAPACITY));
+                last_callers = waiters.len();
                 let (waiters, started, response) =
                     (std::mem::take(&mut waiters), pipeline.start(in_flight.len()), request());
                 in_flight.push(async move {
@@ -128,6 +146,25 @@ mod tests {
             assert_eq!(waiter.await.unwrap(), 2);
         }
         assert_eq!(requests.load(Ordering::SeqCst), 2);
+    }
+
+    #[tokio::test]
+    async fn few_callers_do_not_wait_for_a_request_in_flight() {
+        let requests = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&requests);
+        let request = move || {
+            count.fetch_add(1, Ordering::SeqCst);
+            std::future::pending::<()>()
+        };
+        let coalescer = Arc::new(Coalescer::pipelined(request, |()| true));
+        for callers in 1..=2 * FEW_CALLERS_DEPTH {
+            let coalescer = Arc::clone(&coalescer);
+            tokio::spawn(async move { coalescer.request().await });
+            for _ in 0..10 {
+                tokio::task::yield_now().await;
+            }
+            assert_eq!(requests.load(Ordering::SeqCst), callers.min(FEW_CALLERS_DEPTH));
+        }
     }
 
     #[cfg(feature = "simulation")]
