@@ -1,8 +1,8 @@
 //! Queues the writers of busy keys, so that each gets its turn and many commit with one sync.
 //!
 //! A transaction joins a [`queue`] of its node if it writes a [busy key](busy_keys), or has had
-//! conflicts. A node has one queue for fast closures, and one for slow ones. For each, a task repeats
-//! these steps until it is empty:
+//! conflicts. It first gets a read index, so that no turn is spent on that. A node has one queue for fast
+//! closures, and one for slow ones. For each, a task repeats these steps until it is empty:
 //!
 //! 1. It waits for its [turn](turns), because only one queue of the cluster may run at a time.
 //! 2. It runs a [`round`]: it takes a view, and gives the oldest waiters a [`Slot`] each, in which
@@ -141,7 +141,10 @@ impl Scheduler {
             progress.back_off().await;
             return Ok(None);
         };
-        self.join(node, speed, progress.started, progress.busy_key.clone()).await.map(Some)
+        let store = node.store().await?;
+        let read_index = RaftStore::linearizable_view(store).await?.applied_index();
+        let busy_key = progress.busy_key.clone();
+        self.join(node, speed, progress.started, read_index, busy_key).await.map(Some)
     }
 
     /// Returns whether an attempt must run again in the queue, instead of committing `writes`. Its
@@ -170,8 +173,10 @@ impl Scheduler {
         {
             return Ok(None);
         }
+        // It reads nothing, so any view will do.
+        let read_index = 0;
         // Boxed, so that it does not enlarge the future of every write.
-        Box::pin(self.join(node, Speed::Fast, Instant::now(), None)).await.map(Some)
+        Box::pin(self.join(node, Speed::Fast, Instant::now(), read_index, None)).await.map(Some)
     }
 
     /// Waits until a write through the HTTP API or the etcd API may be sent. Hold the permit until
@@ -208,7 +213,9 @@ impl Scheduler {
     /// # Errors
     /// Fails if the request is malformed.
     pub async fn handle_member_request(&self, request: &[u8]) -> Result<Bytes, String> {
-        turns::handle(request, &self.arbiter, &self.busy_keys).await.map(|()| Bytes::new())
+        turns::handle(request, &self.arbiter, &self.busy_keys).await?;
+        let revision = self.node.upgrade().and_then(|node| Some(node.store.get()?.revision()));
+        Ok(revision.map(|revision| revision.to_string().into()).unwrap_or_default())
     }
 
     async fn join(
@@ -216,6 +223,7 @@ impl Scheduler {
         node: &Arc<NodeState>,
         speed: Speed,
         started: Instant,
+        read_index: u64,
         busy_key: Option<String>,
     ) -> Result<Slot, Problem> {
         let (sender, slot) = oneshot::channel();
@@ -225,7 +233,7 @@ impl Scheduler {
                 let detail = format!("{WAITERS_MAX} writes are waiting for busy keys. Retry later");
                 return Err(Problem::new(Code::Overloaded, detail));
             }
-            queue.push(Waiter { started, busy_key, sender })
+            queue.push(Waiter { started, read_index, busy_key, sender })
         };
         if needs_driver {
             let driver = Driver { scheduler: Arc::clone(self), speed, is_done: false };
@@ -268,8 +276,8 @@ impl Driver {
         while !self.is_done {
             while let Some(started) = oldest() {
                 let round = async {
-                    turns.wait(started.elapsed()).await?;
-                    turns.hold(self.run_round(&node, store)).await
+                    let leader_revision = turns.wait(started.elapsed()).await?;
+                    turns.hold(self.run_round(&node, store, leader_revision)).await
                 };
                 match round.await {
                     Ok(None) => {}
@@ -287,18 +295,26 @@ impl Driver {
         &self,
         node: &NodeState,
         store: &RaftStore,
+        leader_revision: Option<u64>,
     ) -> Result<Option<Vec<KeyRange>>, Problem> {
-        // A view from before the start of a transaction would not be linearizable for it.
-        let requested = Instant::now();
-        let view = store.linearizable_view().await?;
+        // Without the writes of the previous turn, the whole round would have conflicts.
+        let recent_view = match leader_revision {
+            Some(revision) => store.recent_view(revision).await?,
+            None => None,
+        };
+        let view = match recent_view {
+            Some(view) => view,
+            None => store.linearizable_view().await?,
+        };
+        let applied_index = view.applied_index();
         let scheduler = Arc::clone(&self.scheduler);
         let speed = self.speed;
         let collect = async move {
             let queue = scheduler.queue(speed);
             match speed {
-                Speed::Fast => Round::chain(view, || queue.lock().pop(requested)).await,
+                Speed::Fast => Round::chain(view, || queue.lock().pop(applied_index)).await,
                 Speed::Slow => {
-                    let waiters = queue.lock().pop_one_per_key(requested, &scheduler.busy_keys);
+                    let waiters = queue.lock().pop_one_per_key(applied_index, &scheduler.busy_keys);
                     Round::concurrent(view, waiters).await
                 }
             }

@@ -12,6 +12,8 @@ use crate::transactions::scheduler::round::{ROUND_SIZE_MAX, SlotSender};
 pub(super) struct Waiter {
     /// The start of its transaction.
     pub(super) started: Instant,
+    /// A view is linearizable for it once it has applied this log index.
+    pub(super) read_index: u64,
     /// The key for which it most likely competes.
     pub(super) busy_key: Option<String>,
     pub(super) sender: SlotSender,
@@ -47,16 +49,17 @@ impl Queue {
         !self.has_driver
     }
 
-    /// Removes the oldest waiter, if its transaction began by `time`.
-    pub(super) fn pop(&mut self, time: Instant) -> Option<SlotSender> {
-        self.waiters.pop_front_if(|waiter| waiter.started <= time).map(|waiter| waiter.sender)
+    /// Removes the oldest waiter, if it may read a view at `applied_index`.
+    pub(super) fn pop(&mut self, applied_index: u64) -> Option<SlotSender> {
+        let waiter = self.waiters.pop_front_if(|waiter| waiter.read_index <= applied_index)?;
+        Some(waiter.sender)
     }
 
-    /// Removes the oldest waiter of each busy key, of those that began by `time`. A key that has a
-    /// second waiter is added to `busy_keys`.
+    /// Removes the oldest waiter of each busy key, of those that may read a view at `applied_index`.
+    /// A key that has a second waiter is added to `busy_keys`.
     pub(super) fn pop_one_per_key(
         &mut self,
-        time: Instant,
+        applied_index: u64,
         busy_keys: &BusyKeys,
     ) -> Vec<SlotSender> {
         let mut taken = Vec::new();
@@ -71,7 +74,7 @@ impl Queue {
                     busy_keys.insert(KeyRange::single(key));
                 }
                 self.waiters.push_back(waiter);
-            } else if waiter.started > time || taken.len() == ROUND_SIZE_MAX {
+            } else if waiter.read_index > applied_index || taken.len() == ROUND_SIZE_MAX {
                 self.waiters.push_back(waiter);
             } else {
                 taken_keys.extend(waiter.busy_key);
@@ -106,11 +109,16 @@ mod tests {
         for (started_ms, key) in [(2, "a"), (1, "a"), (3, "b"), (0, "cancelled"), (9, "late")] {
             let (sender, receiver) = oneshot::channel();
             let started = start + Duration::from_millis(started_ms);
-            queue.push(Waiter { started, busy_key: Some(key.into()), sender });
+            queue.push(Waiter {
+                started,
+                read_index: started_ms,
+                busy_key: Some(key.into()),
+                sender,
+            });
             receivers.extend((key != "cancelled").then_some(receiver));
         }
         let busy_keys = BusyKeys::default();
-        let taken = queue.pop_one_per_key(start + Duration::from_millis(5), &busy_keys);
+        let taken = queue.pop_one_per_key(5, &busy_keys);
         assert_eq!(taken.len(), 2);
         let waiting = queue.waiters.iter().map(|waiter| (waiter.started - start).as_millis());
         assert_eq!(Vec::from_iter(waiting), [2, 9]);

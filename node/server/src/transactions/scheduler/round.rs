@@ -30,7 +30,7 @@ pub(super) type SlotSender = oneshot::Sender<Result<Slot, Problem>>;
 
 /// The place of a waiter in a round, which continues when the slot is submitted or dropped.
 pub(in crate::transactions) struct Slot {
-    /// A linearizable view, from after the start of the transaction.
+    /// A view that is linearizable for the transaction.
     pub(in crate::transactions) view: View,
     pub(in crate::transactions) pending: Arc<PendingWrites>,
     is_chain_over: Arc<AtomicBool>,

@@ -33,7 +33,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of the bounds in one message. As JSON, they fit into a member RPC.
 const ANNOUNCED_BYTES_MAX: usize = 12 << 10;
 
-/// A request between members, in JSON. The response is empty.
+/// A request between members, in JSON. The response is the member's revision, or empty in release 0.6.0.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
@@ -58,12 +58,13 @@ impl<'a> Turns<'a> {
     }
 
     /// Ends this queue's turn, if it has one, and waits for the next. Its oldest transaction has the
-    /// age `age`.
+    /// age `age`. Returns the leader's revision at the start of the turn, if that is known.
     ///
     /// # Errors
     /// Fails as a read would, if there is no leader.
-    pub(super) async fn wait(&self, age: Duration) -> Result<(), ReadError> {
+    pub(super) async fn wait(&self, age: Duration) -> Result<Option<u64>, ReadError> {
         let age_ms = u32::try_from(age.as_millis()).unwrap_or(u32::MAX);
+        let wait = Message::Wait(self.holder, age_ms);
         let outage = async {
             loop {
                 sleep(LEADER_CHECK_INTERVAL).await;
@@ -72,7 +73,7 @@ impl<'a> Turns<'a> {
         };
         tokio::select! {
             biased;
-            () = self.send_to_leader(Message::Wait(self.holder, age_ms), TURN_WAIT_MAX) => Ok(()),
+            revision = self.send_to_leader(wait, TURN_WAIT_MAX) => Ok(revision),
             error = outage => error,
         }
     }
@@ -117,19 +118,24 @@ impl<'a> Turns<'a> {
     }
 
     /// Returns early if the leader changes, because the next one knows nothing of earlier turns.
-    async fn send_to_leader(&self, message: Message, time_max: Duration) {
-        let Some(leader) = self.store.leader_id() else { return };
+    async fn send_to_leader(&self, message: Message, time_max: Duration) -> Option<u64> {
+        let leader = self.store.leader_id()?;
         tokio::select! {
             biased;
-            () = self.send(leader, &message, time_max) => {}
-            () = self.store.wait_for_leader_change(leader) => {}
+            revision = self.send(leader, &message, time_max) => revision,
+            () = self.store.wait_for_leader_change(leader) => None,
         }
     }
 
-    async fn send(&self, member: u64, message: &Message, time_max: Duration) {
+    /// Returns the revision in the response, if any.
+    async fn send(&self, member: u64, message: &Message, time_max: Duration) -> Option<u64> {
         let request = serde_json::json!(message).to_string().into();
-        if let Err(reason) = self.store.query_member(member, TOPIC, request, time_max).await {
-            tracing::debug!(member, reason, "failed to coordinate the writers of a busy key");
+        match self.store.query_member(member, TOPIC, request, time_max).await {
+            Ok(response) => serde_json::from_slice(&response).ok(),
+            Err(reason) => {
+                tracing::debug!(member, reason, "failed to coordinate the writers of a busy key");
+                None
+            }
         }
     }
 }
