@@ -241,10 +241,11 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         state.stored_bytes,
         state.hash
     )];
-    for (key, record) in state.keys.iter() {
-        let Metadata { content_type, revision, created_revision, version, expires_at_ms, .. } =
+    for record in state.keys.iter() {
+        let key = Key::from(record.key());
+        let Metadata { revision, created_revision, version, expires_at_ms, .. } =
             &record.metadata();
-        let (value, content_type) = (value_of(state, key), &**content_type);
+        let (value, content_type) = (value_of(state, &key), record.content_type());
         let (len, checksum) = (value.len(), crc32fast::hash(&value));
         lines.push(format!(
             "{key:?}: {len} bytes {checksum:08x} {content_type} {revision} {created_revision} \
@@ -265,7 +266,8 @@ pub(crate) fn dump_state(state: &State) -> Vec<String> {
         state.sessions, state.cached_responses.key_usage, state.cached_responses.byte_usage
     ));
     lines.extend(state.index_trees.entry_hashes().map(|hash| format!("index entry {hash:x}")));
-    lines.extend(state.expiries.iter().map(|expiry| format!("{expiry:?}")));
+    lines
+        .extend(state.index_trees.expiries().map(|it| format!("{:?} {:?}", it.expiry(), it.key())));
     lines.extend(state.cached_responses.iter().map(|entry| format!("{entry:?}")));
     lines
 }

@@ -15,10 +15,9 @@ pub(crate) fn compare_with_rebuild(
     for index in state.indexes.iter().map(|index| &index.definition) {
         let Some(page) = state.index_range(index.name(), &everything) else { continue };
         let mut rows = Vec::new();
-        for (key, record) in
-            state.scan_prefix(index.prefix()).filter(|it| it.0.as_binary().is_none())
-        {
-            let term = index.term(&json(key, record));
+        let records = state.scan_prefix(index.prefix()).map(|it| (Key::from(it.key()), it));
+        for (key, record) in records.filter(|it| it.0.as_binary().is_none()) {
+            let term = index.term(&json(&key, record));
             let term = term.map_err(|error| format!("{index} accepted {key}: {error}"))?;
             rows.extend(term.map(|term| (term, key, record)));
         }

@@ -449,11 +449,12 @@ impl Model {
         let keys: BTreeMap<Key, Value> = state
             .keys
             .iter()
+            .map(|record| (Key::from(record.key()), record))
             .filter(|(key, _)| !key.is_internal())
             .map(|(key, r)| {
                 let value = Value {
-                    bytes: value_of(state, key).to_vec(),
-                    content_type: r.content_type.to_string(),
+                    bytes: value_of(state, &key).to_vec(),
+                    content_type: r.content_type().to_string(),
                     revision: r.revision,
                     created_revision: r.created_revision(),
                     version: r.version(),

@@ -175,7 +175,7 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         412 => Some("the key has changed: read it again before writing"),
         _ if problem.outcome == Outcome::Unknown => Some(UNKNOWN_OUTCOME_HINT),
         // Waiting does not help, and the message names the remedy.
-        _ if problem.has_code(Code::StateDamaged) => None,
+        _ if problem.has_code(Code::StateDamaged) || problem.has_code(Code::StorageFull) => None,
         _ if problem.retryable => Some("try again in a moment"),
         _ => None,
     };

@@ -48,7 +48,7 @@ pub(super) fn writable_key(key: &[u8]) -> Result<Key, Error> {
 }
 
 /// Converts a stored record and its value.
-pub(super) fn key_value(key: &Key, record: &Record, value: Bytes) -> proto::KeyValue {
+pub(super) fn key_value(key: &[u8], record: &Record, value: Bytes) -> proto::KeyValue {
     proto::KeyValue {
         key: Bytes::copy_from_slice(key),
         create_revision: record.created_revision().cast_signed(),

@@ -13,7 +13,7 @@ use hearthdb_etcd_api::proto::{
 };
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
-use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_state::command::key::{KeyRange, is_internal};
 use hearthdb_state::command::op::{Op, SESSION_TTL_MS_MAX, is_valid_session_id};
 use hearthdb_state::command::reply::{Reply, SessionError};
 use hearthdb_state::state::contents::State;
@@ -143,7 +143,7 @@ pub(super) async fn time_to_live(
     let id = request.id.cast_unsigned();
     let mut view = call.linearizable_view().await?;
     if request.keys && call.session(&view, Action::Read, id)?.is_some() {
-        let key_bytes = |key: &Key| ITEM_MEMORY_BYTES + KEY_MEMORY_FACTOR * key.len();
+        let key_bytes = |key: &[u8]| ITEM_MEMORY_BYTES + KEY_MEMORY_FACTOR * key.len();
         let size_bytes = |view: &State| visible_keys(view, id).map(key_bytes).sum();
         let (newer, reservation) = call.reserve_response(view, size_bytes).await?;
         call.hold(reservation);
@@ -190,8 +190,8 @@ pub(super) async fn leases(
 }
 
 /// Returns the keys attached to a lease, without its lock entries.
-fn visible_keys(view: &State, id: u64) -> impl Iterator<Item = &Key> {
-    view.attached_keys(id).filter(|key| !key.is_internal())
+fn visible_keys(view: &State, id: u64) -> impl Iterator<Item = &[u8]> {
+    view.attached_keys(id).filter(|key| !is_internal(key))
 }
 
 /// Rounds down, so that a client never overestimates the TTL of a session from the HTTP API.

@@ -13,7 +13,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use hearthdb_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearthdb_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
 use hearthdb_raft::{ClusterOrigin, ForeignState, NewCluster, RevisionPolicy};
-use hearthdb_state::command::key::Key;
+use hearthdb_state::command::key::{Key, KeyRange, is_internal};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::locks::lock_name_of_key;
 use hearthdb_state::state::record::Record;
@@ -46,13 +46,19 @@ pub(super) async fn save(
         }
         view => view?,
     };
+    let view = call.store().await?.hold_view(view);
     let (sender, mut receiver) = mpsc::channel(QUEUED_PIECES_MAX);
     let writer = tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        write(&view, &mut |piece| {
-            let sent = Handle::current().block_on(sender.send_timeout(piece, STALL_MAX));
-            sent.map_err(|_| io::Error::other(format!("it was not read for {STALL_MAX:?}")))
-        })
+        let send = async |piece| {
+            let stalled = |_| io::Error::other(format!("it was not read for {STALL_MAX:?}"));
+            tokio::select! {
+                biased;
+                error = view.aborted() => Err(error),
+                sent = sender.send_timeout(piece, STALL_MAX) => sent.map_err(stalled),
+            }
+        };
+        write(&view.get()?, &mut |piece| Handle::current().block_on(send(piece)))
     });
     let failure = stream::once(writer).filter_map(async |result| {
         let error = result.unwrap_or_else(|panic| Err(panic.into())).err()?;
@@ -63,29 +69,33 @@ pub(super) async fn save(
 
 fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>) -> io::Result<()> {
     warn_about_omissions(view);
-    let (mut rows, no_key) = (Vec::with_capacity(view.keys.len() + 1), Key::default());
-    rows.extend(view.keys.iter().filter(|it| !it.0.is_internal()).map(|it| (it.0, Some(it.1))));
-    rows.sort_unstable_by_key(|(key, record)| (record.map(|it| it.revision), *key));
+    let mut records = Vec::with_capacity(view.keys.len());
+    records.extend(view.client_keys(&KeyRange::all()));
+    records.sort_unstable_by_key(|record| (record.revision, record.key()));
     // etcd lets a watch start at the compacted revision, so all of its events are needed.
-    let deleted = view.last_deleted_keys()?;
-    rows.extend(deleted.iter().map(|key| (key, None)));
+    let mut deleted = view.last_deleted_keys()?;
     // `etcdutl snapshot restore --bump-revision` counts from the last row, and ignores the compaction
     // (3.5.30, `modifyLatestRevision` in etcdutl/snapshot/v3_snapshot.go).
     if view.revision() > 1 {
-        rows.push((&no_key, None));
+        deleted.push(Key::default());
     }
     let leases = view.sessions_after(0).map(|it| (it.id, it.ttl_ms.div_ceil(1000).cast_signed()));
     let (revision, accounts) =
         (view.revision().cast_signed(), accounts::to_message(&view.policy.accounts));
     let state = SnapshotState { revision, leases: leases.collect(), accounts };
-    snapshot::write(&state, &mut ViewKeys { rows, revision, read: view.value_reader() }, send)
+    snapshot::write(
+        &state,
+        &mut ViewKeys { records, deleted, revision, read: view.value_reader() },
+        send,
+    )
 }
 
 fn warn_about_omissions(view: &State) {
     let (mut ttls, mut content_types, mut lock_entries) = (0, 0, 0);
-    for (key, record) in view.keys.iter() {
-        ttls += usize::from(!key.is_internal() && record.expires_at_ms().is_some());
-        content_types += usize::from(!record.content_type.is_empty());
+    for record in view.keys.iter() {
+        let key = record.key();
+        ttls += usize::from(!is_internal(key) && record.expires_at_ms().is_some());
+        content_types += usize::from(!record.content_type().is_empty());
         lock_entries += usize::from(lock_name_of_key(key).is_some());
     }
     let (age_lists, tokens) = (view.ages.len(), view.tokens().count());
@@ -102,26 +112,24 @@ fn warn_about_omissions(view: &State) {
 }
 
 struct ViewKeys<'a, F> {
-    /// A key without a record was deleted at `revision`.
-    rows: Vec<(&'a Key, Option<&'a Record>)>,
+    records: Vec<&'a Record>,
+    /// The keys that were deleted at `revision`, which follow the records.
+    deleted: Vec<Key>,
     revision: i64,
     read: F,
 }
 
-impl<F: FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()>> SnapshotKeys for ViewKeys<'_, F> {
+impl<F: FnMut(&Record, &mut Vec<u8>) -> io::Result<()>> SnapshotKeys for ViewKeys<'_, F> {
     fn describe(&self, index: usize) -> Option<(KeyValue, usize)> {
-        Some(match *self.rows.get(index)? {
-            (key, Some(record)) => (key_value(key, record, Bytes::new()), record.value_bytes()),
-            (key, None) => {
-                let (key, mod_revision) = (key.to_vec().into(), self.revision);
-                (KeyValue { key, mod_revision, ..KeyValue::default() }, 0)
-            }
-        })
+        if let Some(record) = self.records.get(index) {
+            return Some((key_value(record.key(), record, Bytes::new()), record.value_bytes()));
+        }
+        let key = self.deleted.get(index - self.records.len())?.to_vec().into();
+        Some((KeyValue { key, mod_revision: self.revision, ..KeyValue::default() }, 0))
     }
 
     fn append_value(&mut self, index: usize, out: &mut Vec<u8>) -> io::Result<()> {
-        let (key, record) = self.rows[index];
-        record.map_or(Ok(()), |record| (self.read)(key, record, out))
+        self.records.get(index).map_or(Ok(()), |record| (self.read)(record, out))
     }
 }
 

@@ -38,7 +38,7 @@ pub(crate) fn data_headers(store: &RaftStore, revision: u64) -> HeaderMap {
 
 /// Returns the media type that `record` was written with, if any.
 pub(crate) fn content_type(record: &Record) -> Option<&str> {
-    Some(&*record.content_type).filter(|stored| !stored.is_empty())
+    Some(record.content_type()).filter(|stored| !stored.is_empty())
 }
 
 /// Serializes `data` as JSON on one line, for a stream.

@@ -233,6 +233,11 @@ pub trait Attempt: Send + Sync {
     fn confirm(self: Box<Self>, _: Option<ReadSet>) -> BoxFuture<'static, Result<CommitOutcome>> {
         Box::pin(std::future::ready(Ok(CommitOutcome::Committed)))
     }
+    /// Returns the error once the snapshot keeps more memory than its node can spare. The attempt must then
+    /// be dropped.
+    fn snapshot_revoked(&self) -> BoxFuture<'_, Error> {
+        Box::pin(std::future::pending())
+    }
     /// Reads the cluster clock.
     fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>>;
     /// Applies the operations if the reads are still valid.

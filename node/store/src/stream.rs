@@ -29,7 +29,8 @@ impl<T: DeserializeOwned + Send + 'static, K: Name, O> List<T, K, Store, O> {
     /// [`key`](crate::Error::key). Any other error is its last item:
     /// - [`Code::Compacted`] if a table is not read to the end within `history.retention`, which is 24 hours
     ///   by default, or if a page of an index is not read within a minute.
-    /// - [`Code::Overloaded`] if this process has 256 open streams of indexes with more than one page.
+    /// - [`Code::Overloaded`] if this process has 256 open streams of indexes with more than one page, or if
+    ///   the rows that have changed during such a stream do not fit in the node's memory.
     /// - [`Code::PreconditionFailed`] if a remote store reads an index, and a part that it has passed changes.
     pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
         let prefix_bytes = self.table_prefix.len();
@@ -102,18 +103,25 @@ fn spawn_reader(
     })?;
     let (sender, receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        send_pages(attempt, request, limit, sender).await;
-        drop(permit);
+        let revoked = tokio::select! {
+            () = send_pages(&*attempt, request, limit, &sender) => None,
+            error = attempt.snapshot_revoked() => Some(error),
+        };
+        drop((attempt, permit));
+        if let Some(error) = revoked {
+            // The reader may have gone, or be idle.
+            drop(timeout(IDLE_TIME_MAX, sender.send(Err(error))).await);
+        }
     });
     Ok(receiver)
 }
 
 /// Stays one page ahead of the receiver.
 async fn send_pages(
-    attempt: Box<dyn Attempt>,
+    attempt: &dyn Attempt,
     mut request: PageRequest,
     mut limit: usize,
-    sender: mpsc::Sender<Result<Page>>,
+    sender: &mpsc::Sender<Result<Page>>,
 ) {
     while request.after.is_some()
         && let Ok(Ok(slot)) = timeout(IDLE_TIME_MAX, sender.reserve()).await

@@ -21,7 +21,7 @@ pub const LEVEL_10: u16 = 10;
 /// of a job pass on a full store.
 pub const LEVEL_11: u16 = 11;
 
-/// Adds transactions with more than 4,096 conditions and operations.
+/// Adds transactions with more than 4,096 conditions and operations, and the larger memory quota.
 pub const LEVEL_12: u16 = 12;
 
 /// The oldest level at which this build serves, which is that of the previous release. A log may

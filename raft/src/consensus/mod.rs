@@ -14,6 +14,7 @@
 //! | `snapshot_data`, `snapshot_sender` | snapshots as openraft sees them, and their transfer |
 
 mod batcher;
+mod bulk_delete;
 pub(crate) mod capacity;
 pub(crate) mod election_gate;
 pub(crate) mod history_check;

@@ -24,6 +24,7 @@ use tracing::field::Empty;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::batcher::ProposalBatcher;
+use crate::consensus::bulk_delete;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
@@ -152,7 +153,7 @@ impl Proposer {
     fn enqueue(&self, command: Command, mut caller: Caller) {
         let admitted = self.validate(&command).and_then(|decoded| {
             self.check_capacity(&command, &decoded)?;
-            let memory_bytes = self.check_memory(&decoded)?;
+            let memory_bytes = self.check_memory(&decoded)? + self.check_deletes(&decoded.op)?;
             let change_bytes = write_cost::change_bytes(&decoded.op, &self.state);
             Ok((decoded, WriteCost { memory_bytes, change_bytes }))
         });
@@ -221,7 +222,8 @@ impl Proposer {
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &DecodedCommand) -> Result<u64, ProposeError> {
         let op = &command.op;
-        let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), None);
+        let level = self.state.feature_level();
+        let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), level, None);
         if growth_max == 0 {
             return Ok(0);
         }
@@ -241,10 +243,36 @@ impl Proposer {
         }
         let quota = bookkeeping(command, &view)
             .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
-        match memory_growth::growth_bytes(op, &view.indexes, Some(&view)) {
+        match memory_growth::growth_bytes(op, &view.indexes, level, Some(&view)) {
             growth if growth <= quota.saturating_sub(used + excess + reserved) => Ok(growth),
             _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
         }
+    }
+
+    /// Rejects a command that deletes more keys at once than the members have memory for. Returns the
+    /// memory to reserve for any other, in bytes.
+    fn check_deletes(&self, op: &Op) -> Result<u64, ProposeError> {
+        let ranges = bulk_delete::ranges(op);
+        if ranges.is_empty() {
+            return Ok(0);
+        }
+        let memory_bytes_max = self.capacity.memory_bytes_max();
+        let (used, _) = self.state.memory_usage();
+        let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
+        let bytes = bulk_delete::check(&self.state.view(), op, &ranges, spare_bytes)?;
+        if bytes <= bulk_delete::SMALL_BYTES_MAX {
+            return Ok(0);
+        }
+        // After the count, which is long enough for another delete to be admitted.
+        let reserved = self.batcher.reserved_memory_bytes();
+        let (_, tombstones) = self.state.memory_usage();
+        let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
+        if reserved + excess > bulk_delete::SMALL_BYTES_MAX
+            && bytes + reserved + excess > spare_bytes
+        {
+            return Err(ProposeError::Overloaded);
+        }
+        Ok(bytes)
     }
 
     /// Rejects a command for which there is no capacity:

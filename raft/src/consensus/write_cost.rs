@@ -30,7 +30,7 @@ pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
             let view = state.view();
             let keys = view.client_keys(range);
             let keys = keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES);
-            keys.map(|(key, _)| key.len().max(CHANGE_BYTES)).sum()
+            keys.map(|record| record.key().len().max(CHANGE_BYTES)).sum()
         }
     };
     match op {

@@ -86,8 +86,8 @@ pub async fn restore_foreign(
         let metadata = Metadata::new("".into(), revision, created_revision, version, expiry);
         let bytes_max = inline_bytes_max(state.keys.len());
         let record = Record::import(&key, metadata, &value, bytes_max, &mut staged.importer)?;
-        state.track_record(&key, &record);
-        state.keys.insert(key, record);
+        state.track_record(&record);
+        state.keys.insert(&record);
         Ok(())
     };
     // The created revision identifies a session.

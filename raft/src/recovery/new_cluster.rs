@@ -9,6 +9,7 @@ use std::sync::Arc;
 use hearthdb_io::fs;
 use hearthdb_io::sys::free_disk_bytes;
 use hearthdb_model::keys::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
+use hearthdb_state::command::key::Key;
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::command::once_key::is_once_key;
 use hearthdb_state::command::reply::Reply;
@@ -265,7 +266,8 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
         counts.due_jobs += u64::from(due_ms <= state.clock_ms);
     }
     let (mut dropped, mut locks) = (Vec::new(), BTreeSet::new());
-    for (key, record) in state.keys.iter() {
+    for record in state.keys.iter() {
+        let key = Key::from(record.key());
         if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {
             // A token in the layout of an unreleased build decodes without a name, and cannot be
             // used.
@@ -275,24 +277,24 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
                 continue;
             }
             counts.dropped_tokens += 1;
-        } else if *key == ACCOUNTS_KEY || key.starts_with(LOGIN_PREFIX.as_bytes()) {
+        } else if key == ACCOUNTS_KEY || key.starts_with(LOGIN_PREFIX.as_bytes()) {
             // Without them, the new cluster would admit anonymous clients. A login lasts as long as
             // its password.
             continue;
-        } else if *key == APPLICATION_KEY {
+        } else if key == APPLICATION_KEY {
             // The data still belongs to its application, whichever program restores it.
             continue;
-        } else if *key == WALL_CLOCK_KEY {
+        } else if key == WALL_CLOCK_KEY {
             // The new cluster continues the cluster clock.
             continue;
         } else if key.starts_with(INDEX_PREFIX.as_bytes()) {
             // The rows keep their terms, so even a build or a drop continues where it was.
             continue;
-        } else if is_once_key(key) {
+        } else if is_once_key(&key) {
             // The writes of its request are kept, so a repetition must not apply them again.
             continue;
         } else if key.is_internal() {
-            locks.extend(lock_name_of_key(key));
+            locks.extend(lock_name_of_key(record.key()));
         } else if record.session().is_some() {
             counts.session_keys += 1;
         } else if record.expires_in_ms(state.clock_ms) == Some(0) {
@@ -301,7 +303,7 @@ fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
             counts.keys += 1;
             continue;
         }
-        dropped.push(key.clone());
+        dropped.push(key);
     }
     counts.locks = locks.len() as u64;
     for key in dropped {

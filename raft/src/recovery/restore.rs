@@ -105,8 +105,8 @@ fn stage(
         let bytes_max = inline_bytes_max(state.keys.len());
         let record = Record::import(&key, metadata, b"null", bytes_max, &mut staged.importer)
             .map_err(RecoveryError::io_in(dir.path()))?;
-        state.track_record(&key, &record);
-        state.keys.insert(key, record);
+        state.track_record(&record);
+        state.keys.insert(&record);
     }
     Ok((staged, state))
 }

@@ -217,14 +217,15 @@ impl Replay {
     ) -> bool {
         let mut has_substitute = false;
         for record in state.deciding_values(&command.deciding_ranges()) {
-            let (Some(key), Some(value)) = (record.stored_key(), record.stored_value()) else {
+            let Some(value) = record.stored_value() else {
                 continue;
             };
+            let key = Key::from(record.key());
             has_substitute |= self.substitutes.contains(&(key.clone(), value.digest));
             if record.read_blocking().is_err() {
                 let zeros = vec![0; record.value_bytes()];
                 let digest = ValueRef::new(0, &zeros).digest;
-                self.substitutes.insert((key.clone(), digest));
+                self.substitutes.insert((key, digest));
                 changes.reads.prefetched.insert(value.address, zeros.into());
                 has_substitute = true;
             }
@@ -242,7 +243,7 @@ impl Replay {
                 | TxnOp::Add { key, .. }
                 | TxnOp::Delete { key } => drop(self.uncertain_keys.insert(key.clone())),
                 TxnOp::DeleteRange { range, .. } => {
-                    let keys = state.client_keys(range).map(|(key, _)| key.clone());
+                    let keys = state.client_keys(range).map(|record| Key::from(record.key()));
                     self.uncertain_keys.extend(keys);
                 }
                 TxnOp::Txn(txn) => self.add_written_keys(state, txn),
@@ -253,14 +254,14 @@ impl Replay {
 
     /// Removes every trace of unreadable values and of their substitutes, and returns their keys.
     fn omit_damaged_keys(&self, state: &mut State) -> BTreeSet<Key> {
-        let is_damaged = |(key, record): &(&Key, &Record)| {
+        let is_damaged = |record: &&Record| {
             record.stored_value().is_some_and(|value| {
-                self.substitutes.contains(&((*key).clone(), value.digest))
-                    || state.pin_record(key, record).read_uncached().is_err()
+                self.substitutes.contains(&(record.key().into(), value.digest))
+                    || state.pin_record(record).read_uncached().is_err()
             })
         };
         let damaged = state.keys.iter().filter(is_damaged);
-        let damaged: Vec<Key> = damaged.map(|(key, _)| key.clone()).collect();
+        let damaged: Vec<Key> = damaged.map(|record| record.key().into()).collect();
         state.omit(&damaged);
         if !self.substitutes.is_empty() {
             state.remove_cached_responses();
@@ -274,7 +275,7 @@ impl Replay {
 fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
     // The trees would keep the old records in memory. The new cluster builds them when it starts.
     state.index_trees = IndexTrees::default();
-    let keys: Vec<_> = state.keys.iter().map(|(key, _)| key.clone()).collect();
+    let keys: Vec<Key> = state.keys.iter().map(|record| record.key().into()).collect();
     for key in keys {
         let Some(old) = state.pin(&key) else {
             continue;
@@ -283,7 +284,7 @@ fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<
         // The state hash depends on whether the value is inline.
         let bytes_max = old.inline_value().map_or(0, <[u8]>::len);
         let record = Record::import(&key, old.metadata(), &value, bytes_max, importer)?;
-        state.keys.insert(key, record.with_terms(old.encoded_terms()));
+        state.keys.insert(&record.with_terms(old.encoded_terms()));
     }
     Ok(())
 }
@@ -306,8 +307,9 @@ mod tests {
         apply_next(&mut state, Op::CreateIndex { name: "t/:unique:a".into() });
         apply_next(&mut state, put("t/lost", &row));
         let old = state.get("t/lost").unwrap().clone();
-        let lost = Record::new(old.metadata(), ValueV1::Stored(ValueRef::new(1 << 40, &row)));
-        state.keys.insert("t/lost".into(), lost.with_terms(old.encoded_terms()));
+        let lost =
+            Record::new(old.key(), &old.metadata(), ValueV1::Stored(ValueRef::new(1 << 40, &row)));
+        state.keys.insert(&lost.with_terms(old.encoded_terms()));
 
         let (key, session) = ("t/lost".into(), Attachment::Detached);
         let touch = txn_of([TxnOp::Set { key, value: None, session, return_previous: false }]);

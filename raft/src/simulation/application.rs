@@ -104,7 +104,7 @@ async fn run_worker(store: &RaftStore) -> Option<()> {
         // The claims of earlier workers sort first.
         let view = store.linearizable_view().await.ok()?;
         let (key, revision) =
-            view.scan_prefix(QUEUE).next().map(|(key, it)| (key.clone(), it.revision))?;
+            view.scan_prefix(QUEUE).next().map(|it| (Key::from(it.key()), it.revision))?;
         drop(view);
         let id = key.to_string().rsplit('/').next()?.to_owned();
         let running = Key::from(format!("{QUEUE}/running/{id}"));

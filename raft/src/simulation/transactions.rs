@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_state::command::key::KeyRange;
+use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::command::op::{Op, Precondition, Predicate, Txn};
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::state::contents::State;
@@ -152,8 +152,10 @@ impl<'a> Attempt<'a> {
     fn read_range(&mut self, start: String, end: String) {
         let keys = KeyRange { start: (&start).into(), end: Some((&end).into()) };
         let stored = self.view.client_keys(&keys);
-        let mut lists: Lists =
-            stored.map(|(key, _)| (key.to_string(), decode(&value_of(self.view, key)))).collect();
+        let mut lists: Lists = stored
+            .map(|record| Key::from(record.key()))
+            .map(|key| (key.to_string(), decode(&value_of(self.view, &key))))
+            .collect();
         self.txn.conditions.push(unchanged(keys, self.view.revision(), lists.len() as u64));
         let range = start..end;
         let changed = self.uncommitted.keys().chain(self.written.keys());

@@ -44,6 +44,7 @@ use hearthdb_storage::backup::Backup;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity};
 use hearthdb_storage::disk::space::DiskMonitor;
+use hearthdb_storage::held_views::HeldView;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::watch;
@@ -158,10 +159,16 @@ impl RaftStore {
         let time = time.and_then(|time| time.duration_since(std::time::UNIX_EPOCH).ok());
         let recorded_ms = view.wall_clock().time_ms(clock_ms);
         let Identity { cluster_id, name, .. } = &self.identity;
-        let mut backup = Backup::new(view, *cluster_id, name, clock_ms, activity);
+        let mut backup =
+            Backup::new(view, *cluster_id, name, clock_ms, activity, self.state.held_views());
         backup.header.time_ms =
             time.and_then(|it| it.as_millis().try_into().ok()).or(Some(recorded_ms));
         backup
+    }
+
+    /// Holds `view` for work that a client may slow down.
+    pub fn hold_view(&self, view: View) -> HeldView {
+        self.state.held_views().hold(Arc::unwrap_or_clone(view))
     }
 
     /// Returns this node's estimate of the cluster clock, which governs TTLs, in milliseconds since

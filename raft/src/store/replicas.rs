@@ -43,12 +43,15 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of requests in flight, and of reads on behalf of other members.
 pub(super) const CONCURRENCY_MAX: usize = 16;
-/// Limits of the values that a member reads for one request of [`check_values_exist`]. A rotating
-/// disk, which needs 10 ms per seek, must read them within [`TIMEOUT`].
-const CHECK_RECORDS_MAX: usize = 64;
+/// Limits of the values that a member reads for one request of [`check_values_exist`].
+const CHECK_RECORDS_MAX: usize = 1024;
 const CHECK_BYTES_MAX: usize = 4 << 20;
-/// Size of the keys at which such a request ends. With one more key, it fits in an admin frame.
+/// Size of the keys and revisions at which such a request ends. With one more key, it fits in an admin
+/// frame.
 const CHECK_KEY_BYTES_MAX: usize = 32 << 10;
+/// The records of each request after one has failed. A rotating disk, which needs 10 ms per seek, reads
+/// them within [`TIMEOUT`].
+const CHECK_RECORDS_SLOW_MAX: usize = 64;
 
 /// Delivers `calls` until the future is dropped.
 pub(super) async fn deliver(
@@ -147,17 +150,25 @@ pub(super) async fn check_values_exist(
     member: &Member,
 ) -> io::Result<()> {
     let mut rest = KeyRange::all();
+    let mut records_max = CHECK_RECORDS_MAX;
     loop {
         let (view, range) = (own.clone(), rest.clone());
-        let records = blocking(move || next_stored_records(&view, &range)).await?;
+        let records = blocking(move || next_stored_records(&view, &range, records_max)).await?;
         let Some((last, _)) = records.last() else {
             return Ok(());
         };
-        rest = rest.after(last);
+        let after_these = rest.after(last);
         let revision = own.revision();
         let request = ReplicaRequestV1::Unreadable { records, revision };
         let payload = codec::encode("replica request", &request)?;
-        let response = ask(peers, id, member, &payload).await.map_err(io::Error::other)?;
+        let response = match ask(peers, id, member, &payload).await {
+            Err(_) if records_max > CHECK_RECORDS_SLOW_MAX => {
+                records_max = CHECK_RECORDS_SLOW_MAX;
+                continue;
+            }
+            response => response.map_err(io::Error::other)?,
+        };
+        rest = after_these;
         let name = &member.name;
         let response: Option<Bytes> = codec::decode("replica response", &response)?;
         let response = response.ok_or_else(|| io::Error::other(format!("{name} has no state")))?;
@@ -171,16 +182,16 @@ pub(super) async fn check_values_exist(
 }
 
 /// Returns the keys and revisions of the next records with a stored value, for one request.
-fn next_stored_records(state: &State, range: &KeyRange) -> Vec<(Key, u64)> {
+fn next_stored_records(state: &State, range: &KeyRange, records_max: usize) -> Vec<(Key, u64)> {
     let (mut records, mut bytes, mut key_bytes) = (Vec::new(), 0, 0);
-    for (key, record) in state.range(range) {
+    for record in state.range(range) {
         let Some(value) = record.stored_value() else {
             continue;
         };
-        records.push((key.clone(), record.revision));
+        records.push((record.key().into(), record.revision));
         bytes += value.bytes as usize;
-        key_bytes += key.len();
-        if records.len() == CHECK_RECORDS_MAX
+        key_bytes += record.key().len() + size_of_val(&record.revision);
+        if records.len() == records_max
             || key_bytes >= CHECK_KEY_BYTES_MAX
             || bytes >= CHECK_BYTES_MAX
         {

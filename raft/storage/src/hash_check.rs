@@ -10,7 +10,8 @@
 //!
 //! **Resource use.** Only the latest hash check matters, so a new one cancels the previous one. The
 //! view is released as soon as hashing ends, so it retains only the data overwritten in the
-//! meantime. Hashing runs on a low-priority thread that is throttled to a 50% duty cycle.
+//! meantime, which [`HeldViews`] bounds. Hashing runs on a low-priority thread that is throttled to a
+//! 50% duty cycle.
 //!
 //! **Known limitations.** As in [`State::hash`], the reply inside a cached response is not hashed.
 //! A value in a file is represented by its digest, so no file is read. The scrub verifies files.
@@ -21,9 +22,11 @@ use hearthdb_io::threads::background;
 use hearthdb_io::threads::throttle::{Throttle, ThrottleControl};
 use hearthdb_state::snapshot::items;
 use hearthdb_state::snapshot::items::StateEntry;
-use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::contents::State;
 use hearthdb_state::state::hash;
 use parking_lot::Mutex;
+
+use crate::held_views::HeldViews;
 
 /// Number of keys, age lists and cached responses hashed between throttle checks.
 const ENTRIES_PER_CHECK: usize = 64;
@@ -67,11 +70,14 @@ struct Shared {
 
 impl HashChecks {
     /// Starts hashing `view`, the state right after a hash-check entry, in the background.
-    pub fn start(&self, view: View) {
+    pub fn start(&self, view: State, held_views: &HeldViews) {
         let (checks, index) = (self.clone(), view.applied_index());
         *self.0.latest.lock() = Some((index, HashStatus::InProgress));
+        let view = held_views.hold(view);
         let hashing = background::run("state-hash", move || {
-            Ok(digest(&view, &checks.0.throttle_control, || checks.status_at(index).is_some()))
+            let should_continue = || checks.status_at(index).is_some() && view.check().is_ok();
+            let digest = digest(&view.get()?, &checks.0.throttle_control, should_continue);
+            view.check().map(|()| digest)
         });
         let checks = self.clone();
         tokio::spawn(async move {
@@ -118,7 +124,7 @@ fn digest(
     let mut throttle = Throttle::new(throttle_control);
     let mut recomputed = 0_u64;
     let contents = items::entries(view, items::START).map(|entry| match entry {
-        StateEntry::Key(key, it) => it.hash(key).wrapping_mul(1 + it.terms().count() as u64),
+        StateEntry::Key(it) => it.hash().wrapping_mul(1 + it.terms().count() as u64),
         StateEntry::Ages(name, list) => hash::of_age_list(name, list),
         StateEntry::CachedResponse(response) => hash::of_cached_response(response),
     });
@@ -150,8 +156,8 @@ mod tests {
         let slot = state.get(key).unwrap();
         let mut value = slot.inline_value().unwrap().to_vec();
         value[0] ^= 1;
-        let record = Record::new(slot.metadata(), ValueV1::Inline(&value));
-        state.keys.insert(key.into(), record);
+        let record = Record::new(slot.key(), &slot.metadata(), ValueV1::Inline(&value));
+        state.keys.insert(&record);
         state
     }
 
@@ -169,10 +175,10 @@ mod tests {
     async fn bit_flip_changes_only_recomputed_hash() {
         let state = sample_state();
         let (index, checks) = (state.applied_index(), HashChecks::default());
-        checks.start(Arc::new(state.clone()));
+        checks.start(state.clone(), &HeldViews::default());
         let healthy = wait_for_digest(&checks, index).await;
         assert!(healthy.is_consistent() && healthy.incremental == state.hash, "{healthy:?}");
-        checks.start(Arc::new(with_bit_flip(&state, "a")));
+        checks.start(with_bit_flip(&state, "a"), &HeldViews::default());
         let corrupt = wait_for_digest(&checks, index).await;
         assert!(
             !corrupt.is_consistent() && corrupt.incremental == healthy.incremental,
@@ -185,9 +191,9 @@ mod tests {
         let mut state = sample_state();
         let checks = HashChecks::default();
         let first = state.applied_index();
-        checks.start(Arc::new(state.clone()));
+        checks.start(state.clone(), &HeldViews::default());
         apply_next(&mut state, put("b", b"2"));
-        checks.start(Arc::new(state));
+        checks.start(state, &HeldViews::default());
         assert_eq!(checks.status_at(first), None);
         assert!(wait_for_digest(&checks, first + 1).await.is_consistent());
     }

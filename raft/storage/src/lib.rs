@@ -21,6 +21,7 @@ pub mod backup;
 pub mod checkpoint;
 pub mod disk;
 pub mod hash_check;
+pub mod held_views;
 pub mod log;
 pub mod quarantine;
 pub mod spare;

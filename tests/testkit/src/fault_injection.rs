@@ -39,6 +39,9 @@ pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 4] = [
     "--history-bytes-max=4MiB",
 ];
 
+/// Makes a node discard its state before it loads a snapshot, as a large one does.
+pub const ONE_STATE_FLAG: &str = "--storage-second-state-bytes-max=0";
+
 const WRITERS_PER_NODE: usize = 2;
 /// Timeout for each wait, long enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);

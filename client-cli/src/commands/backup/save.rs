@@ -149,7 +149,8 @@ impl Save {
             let chunk = chunk.map_err(|reason| {
                 Failure::Failed(format!(
                     "{INTERRUPTED}: {reason}. If the node's log reports an unreadable value, \
-                     pass --omit-damaged"
+                     pass --omit-damaged. If it reports too little memory, retry when there are \
+                     fewer writes"
                 ))
             })?;
             let Some(chunk) = chunk else { break };

@@ -166,7 +166,7 @@ fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usi
     let view = store.unchecked_view();
     let pairs =
         summary.returned.iter().flat_map(|(range, limit)| view.client_keys(range).take(*limit));
-    let mut sizes = pairs.map(|(key, it)| ENTRY_OVERHEAD_BYTES + key.len() + it.value_bytes());
+    let mut sizes = pairs.map(|it| ENTRY_OVERHEAD_BYTES + it.key().len() + it.value_bytes());
     let bytes: usize = sizes.by_ref().take(COST_PROBE_KEYS_MAX).sum();
     if summary.has_past_read || sizes.next().is_some() { bytes_max } else { bytes.min(bytes_max) }
 }

@@ -1,10 +1,13 @@
 //! The memory quota counts what the data really takes, and a full store stays usable.
 
 use futures_util::future::join_all;
+use hearthdb_testkit::Options;
 use hearthdb_testkit::http::Client;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-use crate::fixture::{ThreeNodes, assert_error, start_single_node, wait_until};
+use crate::fixture::{ThreeNodes, assert_error, start_cluster, start_single_node, wait_until};
 
 const MEMORY_METRIC: &str = "hearth_store_memory_bytes";
 const SMALLEST_QUOTA: &str = "--storage-memory-bytes-max=1MiB";
@@ -37,12 +40,12 @@ async fn fill(api: &Client, prefix: &str, rounds: usize, extra: &Value) -> usize
 async fn full_store_rejects_only_growth() {
     let mut nodes = ThreeNodes::start(&[SMALLEST_QUOTA]).await;
     let api = &nodes.follower;
-    assert!(fill(api, "a", 110, &Value::Null).await < 100);
+    assert!(fill(api, "a", 220, &Value::Null).await < 200);
     // Use up the rest.
     let mut count = 0;
     while api.send(&format!("PUT /v1/kv/b/{count}"), &[], "v").await.status != 507 {
         count += 1;
-        assert!(count < 9000, "the quota is not enforced");
+        assert!(count < 20_000, "the quota is not enforced");
     }
     let used = nodes.leader.metric(MEMORY_METRIC).await.unwrap();
     // Each of the leader's threads may admit one transaction at the same moment.
@@ -97,6 +100,34 @@ async fn tombstones_leave_memory_without_shortening_the_history() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_backup_is_aborted_when_its_old_rows_do_not_fit() {
+    let flags = ["--storage-memory-bytes-max=40MiB", "--http-write-timeout=5m"];
+    let cluster = start_cluster(Options::new(1).flags(flags)).await;
+    let api = cluster.node(0).client.patient();
+    let write_rows = async |letter: &str| {
+        for round in 0..300 {
+            let puts = puts("a", round, &json!({ "text": letter.repeat(500) }));
+            let longer_keys = puts.to_string().replace("a/", &"a".repeat(600));
+            api.send_ok("POST /v1/txn", longer_keys).await;
+        }
+    };
+    write_rows("a").await;
+    let mut download = TcpStream::connect(cluster.node(0).http).await.unwrap();
+    download.write_all(b"GET /v1/backup HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
+    download.read_exact(&mut [0; 1000]).await.unwrap();
+    write_rows("b").await;
+    wait_until("the backup is aborted", async || {
+        // The node notices when it can write again.
+        download.read_exact(&mut vec![0; 64 << 10]).await.ok();
+        let log = std::fs::read_to_string(&cluster.node(0).log).unwrap();
+        log.contains("the old rows that backups")
+    })
+    .await;
+    let backup = api.send("GET /v1/backup", &[], "").await;
+    assert_eq!(backup.status, 200);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_quota_matches_allocated_memory() {
     // A checkpoint's buffers are outside the quota, and a busy host keeps them for minutes.
     let (_cluster, api) = start_single_node(&["--storage-checkpoint-interval=1h"]).await;
@@ -115,11 +146,13 @@ async fn memory_quota_matches_allocated_memory() {
             api.send_ok("POST /v1/txn", puts(prefix, round, &extra)).await;
         }
         let counted = usage().await.0 - before.0;
+        // Until the next checkpoint, the node also lists the keys that have changed.
+        let changed_keys_bytes = 30_000 * (prefix.len() as u64 + 50);
         // Buffers are freed in the background.
         wait_until("the estimate covers the allocated memory", async || {
             let allocated = usage().await.1.saturating_sub(before.1);
             println!("{extra}: counted {counted}, allocated {allocated}");
-            allocated < counted * 3 / 2 + (1 << 20)
+            allocated < counted + changed_keys_bytes + (1 << 20)
         })
         .await;
     }

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Result;
 use hearthdb_testkit::fault_injection::{
-    FREQUENT_CHECKPOINT_FLAGS, Fault, FaultTarget, Injection, Phase, Trial,
+    FREQUENT_CHECKPOINT_FLAGS, Fault, FaultTarget, Injection, ONE_STATE_FLAG, Phase, Trial,
 };
 use hearthdb_testkit::http::Outcome;
 use hearthdb_testkit::power_loss::Disk;
@@ -242,22 +242,38 @@ async fn restart_rewrites_data_left_in_page_cache_by_failed_fsync() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
 async fn acknowledged_writes_survive_power_loss() {
-    let options = Options {
-        power_loss: Some(DirectorySemantics::Strict),
-        ledger: true,
-        ..Options::default()
-            .flags(FREQUENT_CHECKPOINT_FLAGS)
-            .flags(["--compute-local-program-pool=0"])
-    };
-    let mut trial = Trial::new(options, seed::rng(0)).unwrap();
-    for (phase, loss, target) in [
+    let injections = [
         (Phase::Bootstrap, Loss::Dirents, FaultTarget::All),
         (Phase::Load, Loss::Sectors, FaultTarget::All),
         (Phase::Checkpoint, Loss::Pages, FaultTarget::All),
         (Phase::Collection, Loss::All, FaultTarget::All),
         (Phase::Snapshot, Loss::Dirents, FaultTarget::One),
         (Phase::Idle, Loss::All, FaultTarget::One),
-    ] {
+    ];
+    lose_power(&[], &injections).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a FUSE file system"]
+async fn node_that_discards_its_state_for_a_snapshot_survives_power_loss() {
+    let injections = [
+        (Phase::Snapshot, Loss::Dirents, FaultTarget::One),
+        (Phase::Snapshot, Loss::All, FaultTarget::All),
+    ];
+    lose_power(&[ONE_STATE_FLAG], &injections).await;
+}
+
+async fn lose_power(flags: &[&str], injections: &[(Phase, Loss, FaultTarget)]) {
+    let options = Options {
+        power_loss: Some(DirectorySemantics::Strict),
+        ledger: true,
+        ..Options::default()
+            .flags(FREQUENT_CHECKPOINT_FLAGS)
+            .flags(flags.iter().copied())
+            .flags(["--compute-local-program-pool=0"])
+    };
+    let mut trial = Trial::new(options, seed::rng(0)).unwrap();
+    for &(phase, loss, target) in injections {
         let injection = Injection { phase, fault: Fault::Power(loss), target };
         match trial.inject(injection).await {
             Ok(acknowledged) => {

@@ -9,6 +9,7 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
 use hearthdb_testkit::data_files::value_files;
+use hearthdb_testkit::fault_injection::ONE_STATE_FLAG;
 use hearthdb_testkit::workload::VALUE_BYTES_MAX;
 use hearthdb_testkit::{Cluster, Node, Options};
 use serde_json::{Value, json};
@@ -239,7 +240,17 @@ async fn nodes_that_are_all_damaged_at_startup_repair_each_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn snapshot_does_not_replace_the_last_copy_of_a_value() {
+    send_snapshot_that_lacks_a_value(stopped_cluster_with(3, &["k"]).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_state_is_not_discarded_with_the_last_copy_of_a_value() {
     let mut cluster = stopped_cluster_with(3, &["k"]).await;
+    cluster.add_flag(2, ONE_STATE_FLAG);
+    send_snapshot_that_lacks_a_value(cluster).await;
+}
+
+async fn send_snapshot_that_lacks_a_value(mut cluster: Cluster) {
     for i in 0..2 {
         damage(cluster.node(i), "<k>");
         cluster.add_flag(i, "--raft-log-keep-bytes=0");

@@ -106,7 +106,7 @@ fn memory_defaults_follow_the_memory_limit() {
     let fit = |limit_mib: u64, args: &[&str]| {
         let mut s = Cli::parse_from([&["hearthd"], args].concat()).settings;
         let is_explicit = |key: &str| args.contains(&&*format!("--{}", key.replace('_', "-")));
-        let warning = memory::fit_defaults(&mut s, is_explicit, limit_mib << 20);
+        let warning = memory::fit_defaults(&mut s, is_explicit, limit_mib << 20, false);
         let sizes = [
             s.storage_memory_bytes_max.unwrap(),
             s.storage_cache_bytes,
@@ -117,7 +117,11 @@ fn memory_defaults_follow_the_memory_limit() {
     };
     assert_eq!(fit(64, &[]), ([4, 8, 16, 8], false));
     assert_eq!(fit(256, &[]), ([42, 16, 64, 16], false));
-    assert_eq!(fit(1024, &[]), ([298, 64, 256, 64], false));
+    assert_eq!(fit(1024, &[]), ([460, 64, 128, 64], false));
+    assert_eq!(fit(4096, &[]), ([2304, 64, 256, 256], false));
+    let mut with_glibc = Cli::parse_from(["hearthd"]).settings;
+    memory::fit_defaults(&mut with_glibc, |_| false, 1 << 30, true);
+    assert_eq!(with_glibc.storage_memory_bytes_max.unwrap().as_u64(), 298 << 20);
     assert_eq!(fit(1 << 20, &[]), ([65_536, 64, 256, 1024], false));
     assert_eq!(fit(1024, &["--storage-data-bytes-max", "16MiB"]).0[0], 16);
     assert_eq!(fit(1024, &["--storage-data-bytes-max", "1KiB"]).0[0], 1);
@@ -469,6 +473,7 @@ fn printed_config_round_trips() {
         "--backup-interval=1h",
         "--backup-default-directory=/tmp/d",
         "--backup-age-max=3h",
+        "--storage-second-state-bytes-max=1MiB",
         "--backup-directory=/tmp/b",
         "--http-admin-listen=127.0.0.1:9",
         "--etcd-listen=127.0.0.1:10",

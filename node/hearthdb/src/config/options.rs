@@ -436,6 +436,8 @@ fn bootstrap_members(s: &Settings) -> Vec<Member> {
 }
 
 fn store_options(s: &Settings) -> StoreOptions {
+    let memory_bytes_max = s.storage_memory_bytes_max.map_or(u64::MAX, |size| size.as_u64());
+    let second_state_bytes_max = s.storage_second_state_bytes_max.map(|size| size.as_u64());
     StoreOptions {
         name: s.name.clone(),
         // Depends on the program.
@@ -468,7 +470,9 @@ fn store_options(s: &Settings) -> StoreOptions {
         election_timeout_max: s.raft_election_timeout_max,
         request_timeout: s.request_timeout,
         data_bytes_max: s.storage_data_bytes_max.as_u64(),
-        memory_bytes_max: s.storage_memory_bytes_max.map_or(u64::MAX, |size| size.as_u64()),
+        memory_bytes_max,
+        level_11_memory_bytes_max: memory_bytes_max,
+        second_state_bytes_max: second_state_bytes_max.unwrap_or(memory_bytes_max / 8),
         disk_free_min: s.storage_disk_free_min.as_u64(),
         stall_timeout: s.storage_stall_timeout,
         proposals_max: s.raft_proposals_max,

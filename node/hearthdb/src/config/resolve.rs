@@ -65,11 +65,18 @@ pub(crate) fn node_options(
             *limit = ((descriptors - application_descriptors) / shares).min(*limit);
         }
     }
-    let memory_warning = hearthdb_sys::memory_limit_bytes()
-        .and_then(|limit| memory::fit_defaults(&mut settings, |key| sources.contains(key), limit));
+    let memory_limit = hearthdb_sys::memory_limit_bytes();
+    let memory_warning = memory_limit.and_then(|limit| {
+        let is_explicit = |key: &str| sources.contains(key);
+        memory::fit_defaults(&mut settings, is_explicit, limit, memory::has_wasteful_allocator())
+    });
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
     let mut options = NodeOptions::new(&settings, program.name, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
+    if let Some(limit) = memory_limit.filter(|_| !sources.contains("storage_memory_bytes_max")) {
+        let quota = options.store.memory_bytes_max;
+        options.store.level_11_memory_bytes_max = memory::level_11_quota_bytes(limit).min(quota);
+    }
     let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearthdb_raft::Application {
         name: stands_in_for.unwrap_or(program.name).to_owned(),

@@ -226,8 +226,8 @@ keys! {
         )]
         pub http_queue_timeout: Duration,
         /// Maximum memory for in-flight request bodies and multi-value responses. A request that
-        /// waits for memory longer than http_queue_timeout gets 429. The default is lowered to a
-        /// quarter of the memory of the cgroup or machine
+        /// waits for memory longer than http_queue_timeout gets 429. The default is lowered to an
+        /// eighth of the memory of the cgroup or machine, but not below 64MiB
         #[arg(default_value = "256MiB", value_name = "SIZE", value_parser = parse_size)]
         pub http_buffer_bytes_max: ByteSize,
         /// Share of time for bulk requests (over 512 KiB or 128 keys) while ordinary writes are
@@ -412,10 +412,15 @@ keys! {
         #[arg(default_value = "64GiB", value_name = "SIZE", value_parser = parse_size)]
         pub storage_data_bytes_max: ByteSize,
         /// Maximum memory for keys, inline values, sessions and age lists. A key takes
-        /// at least 128 bytes. Writes that need more get 507. At least 1MiB [default: a third of
-        /// the memory of the cgroup or machine above 128MiB, at most storage.data_bytes_max]
+        /// at least 65 bytes. Writes that need more get 507. At least 1MiB [default: 60% of the
+        /// memory of the cgroup or machine above 256MiB, or a third above 128MiB if that is more; at
+        /// most storage.data_bytes_max]
         #[arg(value_name = "SIZE", value_parser = parse_size)]
         pub storage_memory_bytes_max: Option<ByteSize>,
+        /// A node whose data takes more memory discards it before it loads a snapshot [default: an
+        /// eighth of storage.memory_bytes_max]
+        #[arg(hide = true, value_name = "SIZE", value_parser = parse_size)]
+        pub storage_second_state_bytes_max: Option<ByteSize>,
         /// Memory for caching the values that are stored on disk. At least 8MiB. The
         /// default is lowered to 1/16 of the memory of the cgroup or machine
         #[arg(default_value = "64MiB", value_name = "SIZE", value_parser = parse_size)]

@@ -122,12 +122,11 @@ pub(crate) async fn serve(
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
-    // A debug build does not run for long, and its warning would be in every test.
-    if !cfg!(debug_assertions) && hearthdb_sys::uses_glibc_allocator() {
+    if config::memory::has_wasteful_allocator() {
         tracing::warn!(
             "this program uses glibc's allocator, with which a node under lasting load can take \
-             twice the memory that its quota counts. Run `cargo add mimalloc --features no_thp`, \
-             and add to main.rs: #[global_allocator] static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;"
+             twice the memory that its quota counts, so its default quota is smaller. Run `cargo add \
+             mimalloc --features no_thp`, and add to main.rs: #[global_allocator] static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;"
         );
     }
     config::metrics::register_limit_metrics(&options, &host.registry)?;

@@ -68,9 +68,9 @@ impl Pass {
         }
         let (view, _) = raft.local_view()?;
         let rows = view.client_keys(&self.rest);
-        let rows = rows.filter(|(_, record)| record.created_revision() <= self.revision);
-        let pin = |(key, record)| (Key::clone(key), Some(view.pin_record(key, record)));
-        let page = Vec::from_iter(rows.take(PAGE_ROWS).map(pin));
+        let rows = rows.filter(|record| record.created_revision() <= self.revision);
+        let rows = rows.map(|record| (Key::from(record.key()), Some(view.pin_record(record))));
+        let page = Vec::from_iter(rows.take(PAGE_ROWS));
         match page.last() {
             Some((last, _)) if page.len() == PAGE_ROWS => self.rest = self.rest.after(last),
             _ => self.is_done = true,

@@ -144,7 +144,7 @@ fn memory_bytes(transaction: &Transaction) -> usize {
     let keys = transaction.events.iter().map(|event| &event.key).chain(&transaction.other_keys);
     let records = records(transaction).map(|record| {
         let value_bytes = record.value_bytes();
-        json_string_bytes(&*record.content_type)
+        json_string_bytes(record.content_type())
             + value_bytes
             + ENCODING.memory_bytes(value_bytes as u64)
     });
@@ -243,7 +243,7 @@ struct ChangeCounter {
 impl ChangeCounter {
     fn new(state: &State, clock: HistoryClock) -> Self {
         let catalog = state.scan_prefix(CATALOG_PREFIX).take(PAGE_KEYS_MAX.into());
-        let declared = catalog.map(|(key, _)| Key::from(&key[CATALOG_PREFIX.len()..]));
+        let declared = catalog.map(|entry| Key::from(&entry.key()[CATALOG_PREFIX.len()..]));
         let indexed = state.indexes.iter().map(|index| index.definition.prefix().into());
         let tables = declared.chain(indexed).filter(|it| (1..=TABLE_BYTES_MAX).contains(&it.len()));
         Self { tables: tables.collect(), clock, revision: 0, minute: 0, counts: BTreeMap::new() }

@@ -195,7 +195,7 @@ pub async fn get(
             return Err(precondition_failed(&key, Some(record.revision), headers));
         }
     }
-    let content_type = match &*record.content_type {
+    let content_type = match record.content_type() {
         "" => CONTENT_TYPE_DEFAULT,
         stored => stored,
     };

@@ -273,7 +273,7 @@ fn page_memory_bytes(request: &RangeRequest, page: &RangePage, encoding: ValueEn
         let value_bytes = if request.count_values { record.value_bytes() } else { 0 };
         ITEM_JSON_BYTES
             + key_json_bytes(key)
-            + json_string_bytes(&*record.content_type)
+            + json_string_bytes(record.content_type())
             + encoding.memory_bytes(value_bytes as u64)
     };
     let prefix = |entry: &CommonPrefix| PREFIX_JSON_BYTES + key_json_bytes(&entry.prefix);

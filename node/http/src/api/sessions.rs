@@ -87,8 +87,8 @@ pub(crate) struct GetQuery {
 }
 
 /// Returns the first keys attached to a session, without its lock entries.
-fn listed_keys(view: &State, id: u64) -> impl Iterator<Item = &Key> {
-    view.attached_keys(id).filter(|key| !key.is_internal()).take(LISTED_KEYS_MAX)
+fn listed_keys(view: &State, id: u64) -> impl Iterator<Item = Key> {
+    view.attached_keys(id).map(Key::from).filter(|key| !key.is_internal()).take(LISTED_KEYS_MAX)
 }
 
 fn session_info<'a>(
@@ -218,16 +218,17 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         let Ok(Some(session)) = caller.session(view, Action::Read, id) else { return 0 };
         let keys = listed_keys(view, id).take_while(|_| has_details);
         session_size_bytes(&session_info(view, &session))
-            + keys.map(|key| ATTACHED_KEY_JSON_BYTES + key_json_bytes(key)).sum::<usize>()
+            + keys.map(|key| ATTACHED_KEY_JSON_BYTES + key_json_bytes(&key)).sum::<usize>()
     };
     let (view, reservation) = caller.reserve_response(view, size_bytes).await?;
     let session = caller.session(&view, Action::Read, id)?.ok_or_else(|| not_found(id))?;
+    let listed = Vec::from_iter(listed_keys(&view, id).take_while(|_| has_details));
     let mut info = session_info(&view, &session);
     if has_details {
         let time_left = time_left.ok_or_else(|| not_found(id))?;
         info.expires_in_ms = Some(u64::try_from(time_left.as_millis()).unwrap_or(u64::MAX));
         let mut keys = Vec::new();
-        for key in listed_keys(&view, id) {
+        for key in &listed {
             caller.authorize(Action::Read, "details", &KeyRange::single(key))?;
             keys.push(AttachedKey {
                 key: key.to_string_lossy(),

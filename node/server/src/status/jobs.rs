@@ -156,7 +156,8 @@ impl Jobs {
         let mut names = BTreeSet::from_iter(locks.filter_map(|it| it.strip_prefix(QUEUE_PREFIX)));
         let mut rest = KeyRange::prefix(QUEUE_PREFIX);
         for _ in 0..SEARCH_STEPS_MAX {
-            let Some((key, _)) = view.range(&rest).next() else { break };
+            let Some(record) = view.range(&rest).next() else { break };
+            let key = record.key();
             rest = rest.after(key);
             if let Some(keys) = QueueKeys::of(key) {
                 names.insert(keys.0);
@@ -237,7 +238,7 @@ fn queue_status(view: &State, name: &str, now_ms: u64, wall_ms: u64) -> QueueSta
     let overdue_ms = |state, now_ms: u64| {
         let mut rows = view.range(&state_range(keys, state)).take(SEARCH_STEPS_MAX);
         let oldest =
-            rows.find_map(|(key, _)| keys.parse(key).filter(|job| job.due_ms != RELEASED_DUE_MS));
+            rows.find_map(|row| keys.parse(row.key()).filter(|job| job.due_ms != RELEASED_DUE_MS));
         oldest.map_or(0, |job| now_ms.saturating_sub(job.due_ms))
     };
     let node = holder(view, &keys.lock());

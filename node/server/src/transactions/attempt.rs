@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_state::command::key::{Key, KeyRange};
@@ -30,6 +30,8 @@ const PENDING_REVISION: u64 = u64::MAX;
 const PENDING_READS_MAX: usize = 32;
 /// Each page of a larger change is a bulk request, however few rows it has.
 const PAGE_COST: Cost = Cost(Cost::ORDINARY_MAX.0 + 1);
+/// The age from which the node measures the memory that a stream's view keeps, which takes a scan.
+const MEASURED_VIEW_AGE_MIN: Duration = Duration::from_secs(1);
 
 pub(super) struct LocalAttempt {
     pub(super) store: Arc<LocalStore>,
@@ -100,6 +102,16 @@ impl LocalAttempt {
     pub(super) fn needs_confirmation(&self, is_write: bool) -> bool {
         self.freshness == Freshness::Recent
             && (is_write || self.once_key.get().is_some() || !self.store.reads_locally())
+    }
+
+    /// Waits until the node needs the memory that the view keeps.
+    pub(super) async fn view_revoked(&self) -> Problem {
+        tokio::time::sleep(MEASURED_VIEW_AGE_MIN).await;
+        let error = match self.caller.store().await {
+            Ok(store) => store.hold_view(self.view.clone()).aborted().await,
+            Err(problem) => return problem,
+        };
+        Problem::new(Code::Overloaded, format!("the stream of an index was {error}"))
     }
 
     /// Ends the attempt, and releases its view.

@@ -12,7 +12,7 @@ use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
     ReadSet, Run, Sharing, Subscription, Turn, UnnamedEntry, Write, Written,
 };
-use hearthdb_store::{Entry, Result};
+use hearthdb_store::{Entry, Error, Result};
 use tracing::Span;
 
 use crate::status::jobs;
@@ -107,6 +107,10 @@ impl Attempt for LocalAttempt {
 
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         Box::pin(async move { Ok(self.get_job_row(key).await?) })
+    }
+
+    fn snapshot_revoked(&self) -> BoxFuture<'_, Error> {
+        Box::pin(async move { self.view_revoked().await.into() })
     }
 
     fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {

@@ -13,8 +13,8 @@
 
 use std::io;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption, Guard};
@@ -30,6 +30,7 @@ use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::hash_check::HashChecks;
+use hearthdb_storage::held_views::HeldViews;
 use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
@@ -81,6 +82,9 @@ struct Shared {
     /// only while `state` is locked.
     has_failed: AtomicBool,
     hash_checks: HashChecks,
+    held_views: HeldViews,
+    /// The [`State::lineage`] of the state that was last discarded.
+    discarded: Mutex<Weak<()>>,
     quarantine: Quarantine,
     activity: Arc<Activity>,
     apply_lock: Arc<tokio::sync::Mutex<ApplyLock>>,
@@ -158,6 +162,11 @@ impl StateHandle {
     /// Returns the hash checks, which hold the full state hash at the latest hash-check entry.
     pub(crate) fn hash_checks(&self) -> &HashChecks {
         &self.0.hash_checks
+    }
+
+    /// Returns the views of backups and hash checks.
+    pub(crate) fn held_views(&self) -> &HeldViews {
+        &self.0.held_views
     }
 
     /// Returns the quarantine status, which determines whether the state may be read.
@@ -265,7 +274,7 @@ impl StateHandle {
         self.0.data_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns [`State::memory_bytes`] and the memory of the tombstones, in bytes.
+    /// Returns [`State::memory_quota_bytes`] and the memory of the tombstones, in bytes.
     pub(crate) fn memory_usage(&self) -> (u64, u64) {
         (
             self.0.memory_bytes.load(Ordering::Relaxed),
@@ -275,7 +284,7 @@ impl StateHandle {
 
     fn publish_memory_usage(&self, state: &State) {
         let (shared, order) = (&self.0, Ordering::Relaxed);
-        shared.memory_bytes.store(state.memory_bytes, order);
+        shared.memory_bytes.store(state.memory_quota_bytes(), order);
         shared.tombstone_bytes.store(state.history.tombstone_bytes, order);
     }
 
@@ -323,6 +332,17 @@ impl StateHandle {
         watches: &Watches,
         new: impl FnOnce(&State) -> State,
     ) -> io::Result<()> {
+        // Free the old state in the background without waiting.
+        drop(background::dispose(self.swap(watches, new)?));
+        Ok(())
+    }
+
+    /// Like [`StateHandle::replace`], but returns the old state and its view.
+    fn swap(
+        &self,
+        watches: &Watches,
+        new: impl FnOnce(&State) -> State,
+    ) -> io::Result<(State, Option<View>)> {
         let (old, old_view, wakeups) = {
             let mut current = self.lock()?;
             let new = new(&current);
@@ -340,18 +360,25 @@ impl StateHandle {
         wakeups.wake();
         // This includes the value files that no checkpoint has listed yet.
         old.history.log.mark_obsolete();
-        // Free the old state in the background without waiting.
-        drop(background::dispose((old, old_view)));
-        Ok(())
+        Ok((old, old_view))
     }
 
     /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
     /// Blocks on I/O. See `hearthdb_storage::checkpoint::discard` for when this is safe.
     pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
         checkpoints.discard()?;
-        self.replace(watches, |old| {
+        let (old, _) = self.swap(watches, |old| {
             State::placeholder(old.last_applied, Arc::clone(&old.membership))
-        })
+        })?;
+        *self.0.discarded.lock() = Arc::downgrade(&old.lineage);
+        self.held_views()
+            .abort_all("aborted, because this node needs a snapshot. Use another node");
+        Ok(())
+    }
+
+    /// Returns whether a view still keeps a discarded state in memory.
+    pub(crate) fn has_discarded_view(&self) -> bool {
+        self.0.discarded.lock().strong_count() > 0
     }
 
     /// Calls `read` on the live state without creating a view, so later updates need not copy

@@ -149,7 +149,7 @@ impl StateMachine {
                     }
                 }
                 if is_hash_check {
-                    self.handle.hash_checks().start(Arc::new(state.clone()));
+                    self.handle.hash_checks().start(state.clone(), self.handle.held_views());
                 }
                 // A placeholder has no outcomes, so the callers are told that they are unknown.
                 let responder = responder.filter(|_| !state.is_discarded);

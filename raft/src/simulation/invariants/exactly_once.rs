@@ -29,8 +29,8 @@ impl Invariant for ExactlyOnce {
     fn check_view(&mut self, view: &View) -> Verdict {
         let mut counts = BTreeMap::<_, [u64; 3]>::new();
         for (column, prefix) in [REQUEST_EFFECTS, QUEUE, JOB_EFFECTS].into_iter().enumerate() {
-            for (key, record) in view.scan_prefix(prefix) {
-                let request = str::from_utf8(key).unwrap().rsplit('/').next().unwrap();
+            for record in view.scan_prefix(prefix) {
+                let request = str::from_utf8(record.key()).unwrap().rsplit('/').next().unwrap();
                 counts.entry(request).or_default()[column] += record.version();
             }
         }

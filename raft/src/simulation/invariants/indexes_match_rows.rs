@@ -10,7 +10,7 @@ pub(super) struct IndexesMatchRows;
 
 impl Invariant for IndexesMatchRows {
     fn check_view(&mut self, view: &View) -> Verdict {
-        let entries = compare_with_rebuild(view, |_, row| row.content_type.as_bytes().into());
+        let entries = compare_with_rebuild(view, |_, row| row.content_type().as_bytes().into());
         Ok(held_if(entries.map_err(|error| format!("indexes match rows: {error}"))? > 0))
     }
 }

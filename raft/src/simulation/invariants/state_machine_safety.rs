@@ -16,6 +16,9 @@ impl Invariant for StateMachineSafety {
         if internals.is_quarantined {
             return Err(format!("state machine safety: {node} is quarantined"));
         }
+        if internals.is_discarded {
+            return Ok(held_if(false));
+        }
         let state = [internals.hash, internals.revision, internals.compacted_revision];
         let (expected, other) =
             *self.states.entry(internals.applied_index).or_insert((state, node));

@@ -23,6 +23,8 @@ pub(crate) struct NodeInternals {
     pub(crate) compacted_revision: u64,
     pub(crate) hash: u64,
     pub(crate) is_quarantined: bool,
+    /// Whether it has only a placeholder for its state, until a snapshot arrives.
+    pub(crate) is_discarded: bool,
     /// Index of the last purged entry.
     pub(crate) purged_index: u64,
     /// Index of the last checkpointed entry.
@@ -87,6 +89,7 @@ impl RaftStore {
             compacted_revision: state.compacted_revision(),
             hash: state.hash,
             is_quarantined: self.state.quarantine().cause().is_some(),
+            is_discarded: state.is_discarded,
             purged_index,
             checkpoint_index: self.checkpoints.last_position().index(),
         })

@@ -301,7 +301,7 @@ pub(crate) fn retains_deletion(
     spare_bytes: u64,
 ) -> bool {
     let bytes_max = SizeLimit::new(limits, false).bytes_max(spare_bytes);
-    let changes = state.client_keys(range).map(|(key, record)| deletion_log_bytes(key, record));
+    let changes = state.client_keys(range).map(deletion_log_bytes);
     limits.retention >= UNDO_RETENTION_MIN && changes.sum::<u64>() <= bytes_max - bytes_max / 4
 }
 

@@ -5,6 +5,7 @@ pub(crate) mod application;
 pub(crate) mod catch_up;
 pub(crate) mod checkpoint_schedule;
 pub(crate) mod clock_sync;
+pub(crate) mod held_views;
 pub(crate) mod history;
 pub(crate) mod history_size;
 pub(crate) mod index_builder;

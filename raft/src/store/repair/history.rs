@@ -21,6 +21,7 @@ use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::mvcc::changes::verify_changes;
 use hearthdb_state::state::contents::State;
+use hearthdb_state::state::memory;
 use hearthdb_state::types::member::Member;
 use hearthdb_state::value_log::segment::OpenFile;
 use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;
@@ -74,6 +75,7 @@ pub(crate) struct HistoryRepairer {
     pub(crate) collector: Arc<GarbageCollector>,
     pub(crate) router: Arc<LeaderRouter>,
     pub(crate) log: LogStore,
+    pub(crate) memory_bytes_max: u64,
     pub(crate) repairs: IntCounter,
 }
 
@@ -152,6 +154,7 @@ impl HistoryRepairer {
 
     async fn repair(&self, sources: Vec<(u64, Member)>) -> Result<(), SwapError> {
         let GarbageCollector { state, checkpoints, watches, disk, .. } = &*self.collector;
+        self.check_memory()?;
         self.check_space()?;
         let _suspension = state.suspend_checkpoints();
         // The log grows while checkpoints are suspended.
@@ -178,6 +181,19 @@ impl HistoryRepairer {
         // This tells openraft of the checkpoint. An error means that Raft has stopped.
         drop(self.router.raft.trigger().snapshot().await);
         Ok(())
+    }
+
+    /// Fails unless a second copy of this node's state fits in memory.
+    fn check_memory(&self) -> io::Result<()> {
+        let copy_bytes = self.collector.state.with_state(|state| state.memory_bytes);
+        let spare_bytes = memory::spare_bytes(self.memory_bytes_max, copy_bytes);
+        if copy_bytes <= spare_bytes {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "a copy of the state needs {copy_bytes} bytes of memory, but storage.memory_bytes_max \
+             leaves {spare_bytes}. Add memory, or replace this member"
+        )))
     }
 
     /// Fails unless a second copy of this node's data leaves `storage.disk_free_min` free.
@@ -248,7 +264,7 @@ pub(in crate::store) fn verify_values(state: &State) -> io::Result<()> {
     if state.is_discarded {
         return Err(io::Error::other("it is waiting for a snapshot"));
     }
-    let mut records = state.keys.iter().map(|(key, record)| state.pin_record(key, record));
+    let mut records = state.keys.iter().map(|record| state.pin_record(record));
     let read = records.try_for_each(|record| record.read_uncached().map(drop));
     read.map_err(|error| io::Error::other(format!("its checkpoint lacks a value: {error}")))
 }

@@ -472,9 +472,9 @@ impl Owner {
 pub(super) fn live_values(view: &State, revision: u64, segment: &Segment) -> Vec<LiveValue> {
     let addresses = view.history.log.addresses_of(segment);
     let is_inside = |value: &ValueRef| addresses.contains(&value.address);
-    let current = view.keys.iter().filter_map(|(key, record)| {
+    let current = view.keys.iter().filter_map(|record| {
         let value = record.stored_value().filter(is_inside)?;
-        let owner = Owner::Key(key.clone());
+        let owner = Owner::Key(record.key().into());
         Some(LiveValue { value, owner })
     });
     // A file whose index is unreadable has become suspect. Until it is repaired, the values that it

@@ -78,6 +78,7 @@ pub(crate) struct RpcServer {
     pub(super) spares: SpareFiles,
     pub(super) watches: Arc<Watches>,
     pub(super) snapshot_slot: SnapshotSlot,
+    pub(super) second_state_bytes_max: u64,
     pub(super) scrub_request: Arc<Notify>,
     pub(super) admin: Arc<AdminDispatcher>,
     /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward

@@ -52,9 +52,9 @@ impl RpcServer {
         if let Some(cause) = self.state.quarantine().cause() {
             return Err(cause.to_string());
         }
-        let digest = view.policy_records().map(|(key, it)| it.hash(key)).fold(0, u64::wrapping_add);
-        let records = view.policy_records().map(|(key, record)| {
-            (key.clone(), Bytes::copy_from_slice(record.inline_value().unwrap_or_default()))
+        let digest = view.policy_records().map(|it| it.hash()).fold(0, u64::wrapping_add);
+        let records = view.policy_records().map(|record| {
+            (record.key().into(), Bytes::copy_from_slice(record.inline_value().unwrap_or_default()))
         });
         Ok(PolicyV1 {
             cluster_id: self.identity.cluster_id,

@@ -6,6 +6,9 @@
 //! also aborted if the sender is silent for several seconds, because it suspends checkpoints. The
 //! next transfer continues with the bytes received so far.
 //!
+//! Only a small state stays in memory while a snapshot is loaded. A larger one is discarded first, once
+//! all files have arrived.
+//!
 //! A node that has discarded its state, or whose log is blocked on a full disk, accepts no log
 //! entries. Its capacity report makes the leader purge them, and so send a snapshot.
 
@@ -15,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{StreamExt, stream};
 use hearthdb_io::codec;
 use hearthdb_io::sys::is_disk_full_error;
 use hearthdb_io::threads::blocking::blocking;
@@ -24,7 +28,8 @@ use hearthdb_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
 use hearthdb_state::value_log::ValueRef;
 use hearthdb_state::value_log::segment::OpenFile;
 use hearthdb_storage::checkpoint::incoming::IncomingSnapshot;
-use openraft::raft::SnapshotResponse;
+use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse};
+use tokio::time::Instant;
 
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::with_keepalives;
@@ -41,6 +46,9 @@ use crate::transport::socket::stream::PeerWriter;
 
 /// Delay before log entries are refused, because the leader sends them again at once.
 const REFUSAL_DELAY: Duration = Duration::from_millis(500);
+/// Time for the views of a discarded state to end. Only an application's closure keeps one for long.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
+const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl RpcServer {
     pub(crate) async fn receive_snapshot(
@@ -86,6 +94,9 @@ impl RpcServer {
             // An earlier transfer succeeded, but its response was lost.
             return Ok(SnapshotResponse::new(self.read_index.current_vote().into()));
         }
+        if !self.has_memory_for_two_states() && !self.is_behind(&meta) {
+            return with_keepalives(writer, self.acknowledge_from_log(vote, &meta)).await;
+        }
         tracing::info!(index = meta.last_log_id.map(|id| id.index), "receiving a snapshot");
 
         let incoming = with_keepalives(writer, async {
@@ -116,33 +127,97 @@ impl RpcServer {
 
         with_keepalives(writer, async {
             let count = |bytes| received.add(bytes);
-            let incoming = receive_chunks(reader, incoming, superseded, count).await?;
+            let incoming = receive_chunks(reader, incoming, superseded.as_mut(), count).await?;
+            if !self.has_memory_for_two_states() {
+                // The check may be long. The discard must not outlive this transfer, and so is not cancelled.
+                unless_superseded(superseded, self.check_no_last_copy(from, &meta)).await?;
+                self.discard_state(&meta).await?;
+            }
+            self.wait_for_discarded_views().await;
             self.install(vote, meta, incoming).await
         })
         .await
     }
 
-    /// Discards this node's state if that makes room for the snapshot and is safe.
-    async fn make_room(&self, from: u64, meta: &SnapshotMeta, manifest: Bytes) -> io::Result<()> {
-        // Otherwise this node may be part of the majority that holds the snapshot's last entry.
-        let is_behind = || {
-            let last_index = self.status.log.last_log_id().map(|id| id.index);
-            last_index < meta.last_log_id.map(|id| id.index)
-        };
-        let checkpoints = Arc::clone(&self.checkpoints);
-        if !is_behind() || !blocking(move || checkpoints.fits_only_in_place(&manifest)).await?? {
-            return Ok(());
+    /// Returns whether this node's log lacks the snapshot's last entry. Otherwise the node may be part
+    /// of the majority that holds it.
+    fn is_behind(&self, meta: &SnapshotMeta) -> bool {
+        // The entry is committed, so a log that ends with a later ID has it.
+        self.status.log.last_log_id() < meta.last_log_id.map(LogIdV1::from)
+    }
+
+    /// Returns whether a snapshot that fills the quota fits beside this node's state.
+    fn has_memory_for_two_states(&self) -> bool {
+        let own_bytes = self.state.with_state(|state| state.memory_bytes);
+        self.state.is_discarded() || own_bytes <= self.second_state_bytes_max
+    }
+
+    /// Responds to a snapshot whose last entry is in this node's log, without receiving it. The leader
+    /// may have missed the acknowledgement of that entry.
+    async fn acknowledge_from_log(
+        &self,
+        vote: VoteV1,
+        meta: &SnapshotMeta,
+    ) -> io::Result<SnapshotResponse<TypeConfig>> {
+        if self.status.needs_snapshot() {
+            return Err(io::Error::other("the node needs a snapshot that is newer than its log"));
         }
+        // This is a heartbeat that the leader could have sent. Raft responds once the log is durable.
+        let heartbeat = AppendEntriesRequest {
+            vote: vote.into(),
+            prev_log_id: meta.last_log_id,
+            entries: Vec::new(),
+            leader_commit: None,
+        };
+        let mut results = Box::pin(self.raft.stream_append(stream::iter([heartbeat])));
+        match results.next().await.transpose().map_err(io::Error::other)? {
+            Some(Ok(_)) => Ok(SnapshotResponse::new(vote.into())),
+            Some(Err(AppendError::HigherVote(higher))) => Ok(SnapshotResponse::new(higher)),
+            _ => Err(io::Error::other("the log has changed meanwhile")),
+        }
+    }
+
+    /// Discards this node's state if that makes room on the disk for the snapshot and is safe.
+    async fn make_room(&self, from: u64, meta: &SnapshotMeta, manifest: Bytes) -> io::Result<()> {
+        let checkpoints = Arc::clone(&self.checkpoints);
+        if self.is_behind(meta)
+            && blocking(move || checkpoints.fits_only_in_place(&manifest)).await??
+        {
+            self.check_no_last_copy(from, meta).await?;
+            self.discard_state(meta).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until a discarded state is freed.
+    async fn wait_for_discarded_views(&self) {
+        let deadline = Instant::now() + VIEW_TIMEOUT;
+        while self.state.has_discarded_view() {
+            if Instant::now() >= deadline {
+                tracing::warn!("loading a snapshot although a transaction still has the old state");
+                break;
+            }
+            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Fails if this node may have the last copy of a value.
+    async fn check_no_last_copy(&self, from: u64, meta: &SnapshotMeta) -> io::Result<()> {
         let sender = meta.last_membership.membership().get_node(&from);
         let sender = sender.ok_or_else(|| invalid_data("the snapshot does not list its sender"))?;
         let own = self.state.with_state(State::clone);
-        check_values_exist(own, &self.peers, from, sender).await?;
-        if is_behind() {
-            let (checkpoints, watches) = (Arc::clone(&self.checkpoints), Arc::clone(&self.watches));
-            let state = self.state.clone();
-            blocking(move || state.discard(&checkpoints, &watches)).await??;
-            tracing::warn!("discarded this node's outdated state to make room for a snapshot");
+        check_values_exist(own, &self.peers, from, sender).await
+    }
+
+    /// Fails, and keeps the state, unless this node is behind.
+    async fn discard_state(&self, meta: &SnapshotMeta) -> io::Result<()> {
+        if !self.is_behind(meta) {
+            return Err(io::Error::other("the log has reached the snapshot meanwhile"));
         }
+        let (checkpoints, watches) = (Arc::clone(&self.checkpoints), Arc::clone(&self.watches));
+        let state = self.state.clone();
+        blocking(move || state.discard(&checkpoints, &watches)).await??;
+        tracing::warn!("discarded this node's outdated state to make room for a snapshot");
         Ok(())
     }
 
@@ -168,7 +243,7 @@ impl RpcServer {
             Some(id) => ResponseV1::StreamAppend(StreamAppendV1::Conflict(id)),
             None => {
                 tokio::time::sleep(REFUSAL_DELAY).await;
-                ResponseV1::Failed("the node is short of disk space and needs a snapshot".into())
+                ResponseV1::Failed("the node is short of space and needs a snapshot".into())
             }
         };
         respond_and_close(&mut caller.reader, &mut caller.writer, &response).await
@@ -229,14 +304,15 @@ fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
         let segment = state.history.log.segment_at(value.address);
         segment.is_some_and(|segment| segment.read_value_uncached(value, open_file).is_ok())
     };
-    for (key, record) in own.keys.iter() {
+    for record in own.keys.iter() {
         if let Some(own_value) = record.stored_value()
-            && let Some(same) = snapshot.get(key).filter(|it| it.revision == record.revision)
+            && let Some(same) =
+                snapshot.get(record.key()).filter(|it| it.revision == record.revision)
             && let Some(value) = same.stored_value()
             && !is_readable(snapshot, value)
             && is_readable(own, own_value)
         {
-            return Err(last_copy_error("the snapshot", key));
+            return Err(last_copy_error("the snapshot", &record.key().into()));
         }
     }
     Ok(())

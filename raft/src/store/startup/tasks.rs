@@ -22,6 +22,7 @@ use crate::store::failover::leader_placement::LeaderPlacement;
 use crate::store::failover::{disk_stall, election_backoff, raft_failure};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::maintenance::application::ApplicationMonitor;
+use crate::store::maintenance::held_views;
 use crate::store::maintenance::history::{self, GarbageCollector};
 use crate::store::maintenance::history_size::{self, HistoryLimits, SizeLimiter};
 use crate::store::maintenance::index_builder::IndexBuilder;
@@ -72,7 +73,7 @@ impl TaskContext {
             capacity: Arc::new(ClusterCapacity::new(
                 node.identity.node_id,
                 options.data_bytes_max,
-                options.memory_bytes_max,
+                options.level_11_memory_bytes_max,
                 Arc::clone(&node.disk),
             )),
             peer_metrics: metrics.peers.clone(),
@@ -196,6 +197,7 @@ impl RaftStore {
             watches: Arc::clone(&self.watches),
             spares: SpareFiles::new(&self.options.data_dir),
             snapshot_slot: SnapshotSlot::new(),
+            second_state_bytes_max: self.options.second_state_bytes_max,
             scrub_request: Arc::clone(&context.scrub_request),
             admin: Arc::clone(&self.admin_dispatcher),
             stopping: self.stopping.clone(),
@@ -304,6 +306,7 @@ impl RaftStore {
             Arc::clone(&collector)
                 .run(Arc::clone(&self.collection_requests), context.failure.clone()),
         );
+        self.spawn(held_views::limit(self.state.clone(), self.options.memory_bytes_max));
         let limiter = SizeLimiter {
             limits: HistoryLimits {
                 retention: self.options.history_retention,
@@ -319,6 +322,7 @@ impl RaftStore {
             collector: Arc::clone(&collector),
             router: Arc::clone(&self.router),
             log: self.log.clone(),
+            memory_bytes_max: self.options.memory_bytes_max,
             repairs: self.repair_metrics.checkpoints.clone(),
         };
         self.spawn(history_repairer.run(context.failure.clone()));

@@ -53,8 +53,13 @@ impl Key {
 
     /// Returns whether the key starts with [`INTERNAL_KEY_PREFIX`].
     pub fn is_internal(&self) -> bool {
-        self.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
+        is_internal(self)
     }
+}
+
+/// Returns whether `key` starts with [`INTERNAL_KEY_PREFIX`].
+pub fn is_internal(key: &[u8]) -> bool {
+    key.starts_with(INTERNAL_KEY_PREFIX.as_bytes())
 }
 
 impl Deref for Key {

@@ -174,7 +174,7 @@ impl<'a> ChangeReader<'a> {
     /// `address`. `boundary` is [`ChangeReader::address_after`] of that revision.
     pub(super) fn record_at(
         &mut self,
-        key: &Key,
+        key: &[u8],
         revision: u64,
         boundary: u64,
         mut address: u64,
@@ -182,11 +182,11 @@ impl<'a> ChangeReader<'a> {
         loop {
             let (change, _) = read_change(&mut self.lookups, address)?;
             let earlier = match (change.outcome, change.previous) {
-                _ if *change.key != **key => break,
+                _ if change.key != key => break,
                 (OutcomeV1::Put(record), _) | (_, PreviousV1::Record(record))
                     if record.revision <= revision =>
                 {
-                    return Ok(record.to_record());
+                    return Ok(record.to_record(key));
                 }
                 (OutcomeV1::Put(record), _) if record.skip_address > boundary => {
                     record.skip_address
@@ -294,7 +294,7 @@ pub(super) fn read_event(
 /// Converts a change whose previous record is not [`PreviousV1::At`].
 pub(super) fn to_event(change: ChangeV1<'_>, log: &ValueLog) -> Event {
     let key = Key::from(change.key);
-    let pin = |record: RecordV1<'_>| PinnedRecord::new(&key, record.to_record(), log);
+    let pin = |record: RecordV1<'_>| PinnedRecord::new(record.to_record(change.key), log);
     Event {
         id: EventId::within_revision(change.revision, change.position),
         change: match change.outcome {
@@ -332,12 +332,12 @@ fn broken_chain(log: &ValueLog, address: u64) -> io::Error {
 /// Fetches the record that `key` had at `revision`, because reading it failed with `local`. Blocks.
 pub(super) fn fetch_record(
     log: &ValueLog,
-    key: &Key,
+    key: &[u8],
     revision: u64,
     local: io::Error,
 ) -> io::Result<Record> {
-    let request = ReplicaRequestV1::Record { key: key.clone(), revision };
+    let request = ReplicaRequestV1::Record { key: key.into(), revision };
     let response = log.fetch_blocking(request, local)?;
     let record: RecordV1<'_> = codec::decode_v2("record", &response)?;
-    Ok(record.to_record())
+    Ok(record.to_record(key))
 }

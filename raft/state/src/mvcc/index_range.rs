@@ -20,14 +20,14 @@ impl State {
         let (mut next, mut bytes) = (nth(offset), 0);
         while records.len() < request.limit
             && (records.is_empty() || bytes < request.bytes_max)
-            && let Some((key, record)) = next
+            && let Some(record) = next
         {
-            let position = record.position(id, key)?;
-            bytes += position.len() + record.content_type.len();
+            let position = record.position(id)?;
+            bytes += position.len() + record.content_type().len();
             if request.count_values {
                 bytes += record.value_bytes();
             }
-            records.push((position, self.pin_record(key, record)));
+            records.push((position, self.pin_record(record)));
             next = nth(0);
         }
         Some(RangePage {

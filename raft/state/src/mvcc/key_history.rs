@@ -59,7 +59,7 @@ pub fn key_history(
         let later_changes = [
             listed,
             later.first().map(|it| (it.created_revision, it.address)),
-            current.map(|it| (it.created_revision(), it.address)),
+            current.map(|it| (it.created_revision(), it.address())),
         ];
         let later = later_changes.into_iter().flatten().find(|(created, _)| *created <= at);
         let record = match (current, later) {
@@ -74,9 +74,9 @@ pub fn key_history(
         };
         let (revision, address, outcome) = match (record, earlier.last()) {
             (Some(record), _) => {
-                listed = Some((record.created_revision(), record.address));
+                listed = Some((record.created_revision(), record.address()));
                 let (version, bytes) = (record.version(), record.value_bytes());
-                (record.revision, record.address, KeyOutcome::Put { version, bytes })
+                (record.revision, record.address(), KeyOutcome::Put { version, bytes })
             }
             (None, Some(deletion)) => {
                 let removal = reader.removal_at(deletion.address)?;

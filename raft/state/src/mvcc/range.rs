@@ -132,7 +132,7 @@ enum Source<'a> {
     History(u64),
 }
 
-type Keys<'a> = Box<dyn Iterator<Item = (&'a Key, Source<'a>)> + 'a>;
+type Keys<'a> = Box<dyn Iterator<Item = (&'a [u8], Source<'a>)> + 'a>;
 
 /// The keys of a state at one of its revisions.
 struct Snapshot<'a> {
@@ -215,11 +215,11 @@ pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage>
             continue;
         }
         let record = record_of(key, source)?;
-        bytes += key.len() + record.content_type.len();
+        bytes += key.len() + record.content_type().len();
         if request.count_values {
             bytes += record.value_bytes();
         }
-        records.push((key.clone(), PinnedRecord::new(key, record, &state.history.log)));
+        records.push((key.into(), PinnedRecord::new(record, &state.history.log)));
     }
     Ok(RangePage {
         revision,
@@ -262,14 +262,11 @@ pub fn read_query(state: &State, query: &RangeQuery, bytes_max: usize) -> io::Re
         && let Some((key, source)) = keys.next()
     {
         match source {
-            Source::Current(record) => selection.offer(key, record),
-            source => selection.offer(key, &record_of(key, source)?),
+            Source::Current(record) => selection.offer(record),
+            source => selection.offer(&record_of(key, source)?),
         }
     }
-    let pin = |(key, record)| {
-        let pinned = PinnedRecord::new(&key, record, &state.history.log);
-        (key, pinned)
-    };
+    let pin = |record: Record| (record.key().into(), PinnedRecord::new(record, &state.history.log));
     Ok(RangePage {
         revision,
         has_more: selection.has_more(),
@@ -300,7 +297,7 @@ pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
     let mut record_of = record_reader(state, revision);
     let snapshot = Snapshot::new(state, &KeyRange::all(), revision)?;
     keys_at(&snapshot, &KeyRange::all(), false, None).try_fold(0, |sum: u64, (key, source)| {
-        Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms(key)))
+        Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms()))
     })
 }
 
@@ -326,7 +323,7 @@ pub fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool
 fn record_reader(
     state: &State,
     revision: u64,
-) -> impl FnMut(&Key, Source<'_>) -> io::Result<Record> {
+) -> impl FnMut(&[u8], Source<'_>) -> io::Result<Record> {
     let (mut reader, mut boundary) = (ChangeReader::new(&state.history.log), None);
     move |key, source| match source {
         Source::Current(record) => Ok(record.clone()),
@@ -375,7 +372,7 @@ fn keys_at<'a>(
     let deleted = one_key_per_prefix(range, reverse, rollup, move |range| {
         deleted_keys(snapshot, range, reverse)
     });
-    let name = move |key: &'a Key| rollup.and_then(|r| r.common_prefix(key)).unwrap_or(key);
+    let name = move |key: &'a [u8]| rollup.and_then(|r| r.common_prefix(key)).unwrap_or(key);
     let (mut surviving, mut deleted) = (surviving.peekable(), deleted.peekable());
     Box::new(std::iter::from_fn(move || {
         let order = match (surviving.peek(), deleted.peek()) {
@@ -402,17 +399,16 @@ fn surviving_keys<'a>(
 ) -> Keys<'a> {
     let current = state.client_keys(range);
     if revision == state.revision() {
-        return ordered(current.map(|(key, record)| (key, Source::Current(record))), reverse);
+        return ordered(current.map(|record| (record.key(), Source::Current(record))), reverse);
     }
-    let surviving = current.filter(move |(_, record)| record.created_revision() <= revision).map(
-        move |(key, record)| {
-            if record.revision <= revision {
-                (key, Source::Current(record))
-            } else {
-                (key, Source::History(record.address))
-            }
-        },
-    );
+    let surviving = current.filter(move |record| record.created_revision() <= revision);
+    let surviving = surviving.map(move |record| {
+        if record.revision <= revision {
+            (record.key(), Source::Current(record))
+        } else {
+            (record.key(), Source::History(record.address()))
+        }
+    });
     ordered(surviving, reverse)
 }
 
@@ -422,7 +418,7 @@ fn deleted_keys<'a>(snapshot: &'a Snapshot<'_>, range: &KeyRange, reverse: bool)
     if let Some(deleted) = &snapshot.deleted {
         let rest = &deleted[deleted.partition_point(|(key, _)| *key < range.start)..];
         let inside = &rest[..rest.partition_point(|(key, _)| range.contains(key))];
-        let sources = inside.iter().map(|(key, address)| (key, Source::History(*address)));
+        let sources = inside.iter().map(|(key, address)| (&**key, Source::History(*address)));
         return ordered(sources, reverse);
     }
     let [low, high] = range.without_internal_keys().map(|part| state.history.tombstones(&part));
@@ -431,7 +427,7 @@ fn deleted_keys<'a>(snapshot: &'a Snapshot<'_>, range: &KeyRange, reverse: bool)
         .filter(move |((_, deleted_at), tombstone)| {
             (tombstone.created_revision..*deleted_at).contains(&revision)
         })
-        .map(|((key, _), tombstone)| (key, Source::History(tombstone.address)));
+        .map(|((key, _), tombstone)| (&**key, Source::History(tombstone.address)));
     ordered(deleted, reverse)
 }
 
@@ -469,7 +465,7 @@ fn past_prefix(range: &KeyRange, prefix: &[u8], reverse: bool) -> KeyRange {
 }
 
 fn ordered<'a>(
-    keys: impl DoubleEndedIterator<Item = (&'a Key, Source<'a>)> + 'a,
+    keys: impl DoubleEndedIterator<Item = (&'a [u8], Source<'a>)> + 'a,
     reverse: bool,
 ) -> Keys<'a> {
     if reverse { Box::new(keys.rev()) } else { Box::new(keys) }

@@ -54,7 +54,7 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
     Ok(match request {
         ReplicaRequestV1::Value { key, revision, .. } => {
             let record = local_record(state, key, oldest.max(*revision))?;
-            let record = record.map(|record| state.pin_record(key, &record));
+            let record = record.map(|record| state.pin_record(&record));
             let record = record.filter(|it| it.replica_request().as_ref() == Some(request));
             let read = record.map(|it| it.try_read().map_or_else(|| it.read_uncached(), Ok));
             read.transpose()?
@@ -103,7 +103,7 @@ fn read(state: &State, request: &ReplicaRequestV1) -> io::Result<Option<Bytes>> 
 
 fn read_small_value(state: &State, key: &Key, revision: u64) -> io::Result<Option<Bytes>> {
     let record = local_record(state, key, revision)?.filter(Record::is_small_but_stored);
-    record.map(|record| state.pin_record(key, &record).read_uncached()).transpose()
+    record.map(|record| state.pin_record(&record).read_uncached()).transpose()
 }
 
 /// Returns `record` without this node's addresses. No log has the address that its value gets.

@@ -59,7 +59,7 @@ impl From<&PinnedRecord> for Version {
         Self {
             // The cache could hide a lost value.
             value: record.read_uncached().unwrap(),
-            content_type: record.content_type.to_string(),
+            content_type: record.content_type().to_string(),
             revision: record.revision,
             created_revision: record.created_revision(),
             version: record.version(),
@@ -486,7 +486,7 @@ fn read_of_old_version_skips_most_later_ones() {
     for version in 1..=20_000_u64 {
         apply_next(&mut state, put("k", &version.to_le_bytes()));
         if (32 * 32..20_000).contains(&version) && version.isqrt().pow(2) != version {
-            skipped.push(state.get("k").unwrap().address);
+            skipped.push(state.get("k").unwrap().address());
         }
     }
     disk.persist(&mut state);

@@ -51,7 +51,7 @@ impl FrozenState {
 
         for key in &*keys {
             match view.keys.get(key) {
-                Some(record) => StateEntry::Key(key, record).write_to(sink)?,
+                Some(record) => StateEntry::Key(record).write_to(sink)?,
                 None => sink.put(&ItemV2::KeyRemoved { key })?,
             }
         }

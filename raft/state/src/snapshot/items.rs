@@ -197,7 +197,7 @@ pub trait ItemSink {
 
 /// A reference to one key, age list or cached response of a state.
 pub enum StateEntry<'a> {
-    Key(&'a [u8], &'a Record),
+    Key(&'a Record),
     Ages(&'a str, &'a AgeList),
     CachedResponse(&'a IdempotencyEntry),
 }
@@ -218,7 +218,7 @@ pub fn entries<'a>(state: &'a State, from: Position<'_>) -> impl Iterator<Item =
     let ages = state.ages.range::<_, str>(range(ItemKindV1::Ages));
     let responses = state.cached_responses.range(range(ItemKindV1::CachedResponse));
     let keys = keys.into_iter().flatten();
-    let keys = keys.map(|(key, record)| StateEntry::Key(key, record));
+    let keys = keys.map(StateEntry::Key);
     let ages = ages.map(|(name, list)| StateEntry::Ages(name, list));
     keys.chain(ages).chain(responses.map(StateEntry::CachedResponse))
 }
@@ -226,7 +226,7 @@ pub fn entries<'a>(state: &'a State, from: Position<'_>) -> impl Iterator<Item =
 impl<'a> StateEntry<'a> {
     pub fn position(&self) -> Position<'a> {
         match *self {
-            Self::Key(key, _) => (ItemKindV1::Key, key),
+            Self::Key(record) => (ItemKindV1::Key, record.key()),
             Self::Ages(name, _) => (ItemKindV1::Ages, name.as_bytes()),
             Self::CachedResponse(entry) => (ItemKindV1::CachedResponse, entry.key().as_bytes()),
         }
@@ -238,9 +238,9 @@ impl<'a> StateEntry<'a> {
     /// Propagates errors from `sink`.
     pub fn write_to(&self, sink: &mut impl ItemSink) -> io::Result<()> {
         match *self {
-            Self::Key(key, record) => sink.put(&match record.encoded_terms() {
-                [] => ItemV2::Key { key, record: record.into() },
-                terms => ItemV2::IndexedKey { key, record: record.into(), terms },
+            Self::Key(record) => sink.put(&match record.encoded_terms() {
+                [] => ItemV2::Key { key: record.key(), record: record.into() },
+                terms => ItemV2::IndexedKey { key: record.key(), record: record.into(), terms },
             }),
             Self::Ages(name, list) => write_ages(name, list, 0, sink),
             Self::CachedResponse(entry) => sink.put(&ItemV2::CachedResponse {
@@ -303,6 +303,11 @@ impl<W: Write> ItemWriter<W> {
     pub fn new(mut out: W, kind: StreamKind) -> io::Result<Self> {
         out.write_all(kind.magic())?;
         Ok(Self { out, item_count: 0, checksum: crc32fast::Hasher::new(), body: Vec::new() })
+    }
+
+    /// Returns the underlying writer.
+    pub fn get_mut(&mut self) -> &mut W {
+        &mut self.out
     }
 
     /// Writes the `End` item and returns the underlying writer without flushing it.

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use hearthdb_io::storage_error::corruption;
 
-use crate::command::key::Key;
 use crate::snapshot::items::{ItemV2, MetaV3};
 use crate::state::ages::AgeList;
 use crate::state::contents::State;
@@ -21,14 +20,14 @@ use crate::types::raft::StoredMembership;
 pub struct StateBuilder {
     state: State,
     /// The sorted keys, which enter the index all at once.
-    keys: Vec<(Key, Record)>,
+    keys: Vec<Record>,
 }
 
 /// One range of a state, to be appended to the other ranges. Its keys are kept in a vector so that
 /// they are inserted into a map only once.
 #[derive(Default)]
 pub struct RestoredRange {
-    keys: Vec<(Key, Record)>,
+    keys: Vec<Record>,
     rest: StateBuilder,
 }
 
@@ -38,22 +37,22 @@ impl RestoredRange {
     /// # Errors
     /// Reports corruption if the item cannot appear in a base.
     pub fn add(&mut self, item: ItemV2<'_>) -> io::Result<()> {
-        let (key, record) = match item {
-            ItemV2::Key { key, record } => (key, record.to_record()),
-            ItemV2::IndexedKey { key, record, terms } => (key, record.to_indexed_record(terms)),
+        let record = match item {
+            ItemV2::Key { key, record } => record.to_record(key),
+            ItemV2::IndexedKey { key, record, terms } => record.to_indexed_record(key, terms),
             _ => return self.rest.add_list_or_response(item),
         };
-        self.rest.state.track_record(key, &record);
-        self.keys.push((key.into(), record));
+        self.rest.state.track_record(&record);
+        self.keys.push(record);
         Ok(())
     }
 }
 
 impl StateBuilder {
-    /// Adds a key that has not been added before.
-    pub fn add_key(&mut self, key: &[u8], record: Record) {
-        self.state.track_record(key, &record);
-        self.keys.push((key.into(), record));
+    /// Adds the record of a key that has not been added before.
+    pub fn add_key(&mut self, record: Record) {
+        self.state.track_record(&record);
+        self.keys.push(record);
     }
 
     /// Adds a chunk of an age list or a cached response.
@@ -71,12 +70,11 @@ impl StateBuilder {
     /// all sort after the existing ones.
     pub fn append(&mut self, range: RestoredRange) {
         let RestoredRange { keys, rest: Self { state: other, .. } } = range;
-        for (key, record) in &keys {
-            self.state.track_index_definition(key, Some(record));
+        for record in &keys {
+            self.state.track_index_definition(record.key(), Some(record));
         }
         self.keys.extend(keys);
         self.state.ages.extend(other.ages);
-        self.state.expiries.extend(other.expiries);
         self.state.cached_responses.extend(other.cached_responses);
         self.state.sessions.merge(other.sessions);
         self.state.once.merge(other.once);
@@ -89,6 +87,7 @@ impl StateBuilder {
         self.state.stored_bytes += other.stored_bytes;
         self.state.term_bytes += other.term_bytes;
         self.state.memory_bytes += other.memory_bytes;
+        self.state.level_11_extra_bytes += other.level_11_extra_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
 
@@ -99,12 +98,9 @@ impl StateBuilder {
     pub fn apply_change(&mut self, item: ItemV2<'_>) -> io::Result<()> {
         self.state.keys.extend(std::mem::take(&mut self.keys));
         match item {
-            ItemV2::Key { key, record } => {
-                let record = record.to_record();
-                self.state.restore_key(key, record);
-            }
+            ItemV2::Key { key, record } => self.state.restore_key(&record.to_record(key)),
             ItemV2::IndexedKey { key, record, terms } => {
-                self.state.restore_key(key, record.to_indexed_record(terms));
+                self.state.restore_key(&record.to_indexed_record(key, terms));
             }
             ItemV2::Ages { name, revision, created_revision, ages } => {
                 self.state.restore_ages(name, created_revision, revision, ages);
@@ -173,11 +169,11 @@ impl StateBuilder {
 
 impl State {
     /// Restores a key, replacing any existing record.
-    fn restore_key(&mut self, key: &[u8], record: Record) {
-        if let Some(old) = self.keys.insert(key.into(), record.clone()) {
-            self.untrack_record(key, &old);
+    fn restore_key(&mut self, record: &Record) {
+        if let Some(old) = self.keys.insert(record) {
+            self.untrack_record(&old);
         }
-        self.track_record(key, &record);
+        self.track_record(record);
     }
 
     /// Restores a chunk of ages. Appends to the existing list if it has the same creation revision,

@@ -1,13 +1,12 @@
 //! The replicated state at one log index.
 
-use std::num::NonZeroU64;
 use std::sync::Arc;
 
-use imbl::{OrdMap, OrdSet};
+use imbl::OrdMap;
 use smol_str::SmolStr;
 
-use crate::command::key::{Key, KeyRange};
-use crate::command::level::LEVEL_8;
+use crate::command::key::KeyRange;
+use crate::command::level::{LEVEL_8, LEVEL_12};
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
@@ -47,11 +46,9 @@ pub struct State {
     pub history: History,
     /// Age lists by name, in byte order. Each list is in insertion order.
     pub ages: OrdMap<SmolStr, AgeList>,
-    /// Keys that have a TTL, ordered by expiry time. Derived from `keys`.
-    pub expiries: OrdSet<(NonZeroU64, Key)>,
     /// The definitions of the secondary indexes. Derived from `keys`.
     pub indexes: Arc<Indexes>,
-    /// The entries of the secondary indexes. Derived from `keys`.
+    /// The entries of the secondary indexes, and the keys in order of expiry. Derived from `keys`.
     pub index_trees: IndexTrees,
     /// Sessions by owner and age, and their key counts. Derived from `keys`.
     pub sessions: SessionIndex,
@@ -69,9 +66,11 @@ pub struct State {
     pub stored_bytes: u64,
     /// Total size in bytes of the encoded terms, which `data_bytes` excludes. Derived from `keys`.
     pub term_bytes: u64,
-    /// Estimated memory of the keys, sessions, locks, tokens and age lists, in bytes. Limited by
-    /// `storage.memory_bytes_max`. Derived from `keys` and `ages`.
+    /// The most memory that the keys, sessions, locks, tokens and age lists take, in bytes. Derived
+    /// from `keys` and `ages`. See [`State::memory_quota_bytes`].
     pub memory_bytes: u64,
+    /// The further memory that the keys would take in Hearth 0.6.0, in bytes. Derived from `keys`.
+    pub level_11_extra_bytes: u64,
     /// See [`State::revision`].
     pub revision: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
@@ -88,6 +87,8 @@ pub struct State {
     pub is_discarded: bool,
     /// Changes that the next checkpoint must write. Empty in a view.
     pub dirty: DirtySet,
+    /// Shared by a state and its views. It is the last field, so its count shows when all are freed.
+    pub lineage: Arc<()>,
 }
 
 impl State {
@@ -131,6 +132,14 @@ impl State {
     /// Returns the feature level of the last membership that was applied.
     pub fn feature_level(&self) -> u16 {
         cluster_feature_level(self.membership.nodes().map(|(_, member)| member))
+    }
+
+    /// Returns the memory that counts towards `storage.memory_bytes_max`, in bytes. Until an upgrade
+    /// is committed, a member may run Hearth 0.6.0 or return to it, so that release's sizes count.
+    pub fn memory_quota_bytes(&self) -> u64 {
+        let extra_bytes =
+            if self.feature_level() < LEVEL_12 { self.level_11_extra_bytes } else { 0 };
+        self.memory_bytes + extra_bytes
     }
 
     /// Returns the maximum size of a new value that is kept in memory.

@@ -24,8 +24,7 @@ impl State {
             Op::Import { puts, deletes, .. } => {
                 let puts =
                     puts.iter().map(|put| self.put_size_delta(&put.key, put.value.len(), ""));
-                let deleted =
-                    deletes.iter().filter_map(|key| Some(record_bytes(key, self.get(key)?)));
+                let deleted = deletes.iter().filter_map(|key| Some(record_bytes(self.get(key)?)));
                 puts.sum::<i64>().saturating_sub_unsigned(deleted.sum())
             }
             _ => internal_value_bytes(op, Some(self))
@@ -55,7 +54,7 @@ impl State {
         if is_once_key(key) {
             return 0;
         }
-        let old = self.keys.get(key).map_or(0, |old| record_bytes(key, old));
+        let old = self.keys.get(key).map_or(0, record_bytes);
         saturating_i64(key.len() + value_bytes + content_type.len())
             - i64::try_from(old).unwrap_or(i64::MAX)
     }

@@ -8,6 +8,7 @@ use crate::command::op::EXPIRY_TIME_MS_MAX;
 use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
+use crate::state::record::Record;
 
 /// Maximum number of expired cached responses that one `Expire` operation removes.
 const EXPIRED_RESPONSES_MAX: usize = 1024;
@@ -28,8 +29,8 @@ impl State {
     pub(super) fn expire(&mut self, changes: &mut Changes, keys_max: u32) -> Reply {
         let oldest = self.expired_keys(self.clock_ms).take(keys_max.div_ceil(2) as usize);
         let newest = self.expired_keys(self.clock_ms).rev().take(keys_max as usize / 2);
-        let expired: BTreeSet<_> = oldest.chain(newest).collect();
-        let keys: Vec<Key> = expired.into_iter().map(|(_, key)| key.clone()).collect();
+        let expired: BTreeSet<_> = oldest.chain(newest).map(|it| (it.expiry(), it.key())).collect();
+        let keys: Vec<Key> = expired.into_iter().map(|(_, key)| key.into()).collect();
         for key in &keys {
             self.remove(changes, key, Removal::Expired);
         }
@@ -38,23 +39,17 @@ impl State {
         Reply::Expired { keys: keys.len() as u64 }
     }
 
-    /// Returns the keys that have expired at `clock_ms`, earliest expiry first.
-    pub(crate) fn expired_keys(
-        &self,
-        clock_ms: u64,
-    ) -> impl DoubleEndedIterator<Item = &(NonZeroU64, Key)> {
-        let clock_ms = clock_ms.min(EXPIRY_TIME_MS_MAX.get());
-        self.expiries.range(..(NonZeroU64::MIN.saturating_add(clock_ms), Key::default()))
+    /// Returns the records that have expired at `clock_ms`, earliest expiry first.
+    pub(crate) fn expired_keys(&self, clock_ms: u64) -> impl DoubleEndedIterator<Item = &Record> {
+        let last_ms = clock_ms.min(EXPIRY_TIME_MS_MAX.get());
+        self.index_trees.expiries_between((NonZeroU64::MIN, &[]), last_ms)
     }
 
     /// Returns the next time at which an `Expire` operation has work to do, measured by
     /// [`State::clock_ms`], or `u64::MAX` if nothing expires.
     pub fn next_expiry_ms(&self) -> u64 {
-        let key_expiry = self
-            .expiries
-            .get_min()
-            .filter(|(expiry, _)| *expiry <= EXPIRY_TIME_MS_MAX)
-            .map(|(expires_at_ms, _)| expires_at_ms.get());
+        let first = self.index_trees.expiries().next().and_then(Record::expiry);
+        let key_expiry = first.filter(|expiry| *expiry <= EXPIRY_TIME_MS_MAX).map(NonZeroU64::get);
         let response_expiry = self
             .cached_responses
             .oldest_expires_at_ms()

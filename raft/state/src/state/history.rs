@@ -71,10 +71,10 @@ impl Tombstone {
     }
 }
 
-/// Returns an upper bound on the size of the change that deletes `key`, in bytes.
-pub fn deletion_log_bytes(key: &Key, record: &Record) -> u64 {
+/// Returns an upper bound on the size of the change that deletes `record`, in bytes.
+pub fn deletion_log_bytes(record: &Record) -> u64 {
     let value_bytes = record.inline_value().map_or(size_of::<ValueRef>(), <[u8]>::len);
-    (REMOVAL_OVERHEAD_BYTES + key.len() + record.content_type.len() + value_bytes) as u64
+    (REMOVAL_OVERHEAD_BYTES + record.key().len() + record.content_type().len() + value_bytes) as u64
 }
 
 impl History {
@@ -234,7 +234,7 @@ impl History {
             self.add_deletion(deletion);
         }
         events.extend(positions.zip(chunk.pending.drain(..)).map(|(position, change)| {
-            let pin = |record| PinnedRecord::new(&change.key, record, &self.log);
+            let pin = |record| PinnedRecord::new(record, &self.log);
             Event {
                 id: EventId::within_revision(revision, position),
                 change: match change.outcome {
@@ -467,10 +467,10 @@ impl Changes {
         let mut form = ValueV1::new(key, value, inline_bytes_max);
         if !has_history(key) {
             self.unlogged.push((key.clone(), previous.cloned()));
-            return Record::indexed(metadata, form, terms.as_bytes());
+            return RecordV1::new(&metadata, form).to_indexed_record(key, terms.as_bytes());
         }
         metadata.skip_address = previous.map_or(0, |previous| match previous.version() {
-            version if version.isqrt().pow(2) == version => previous.address,
+            version if version.isqrt().pow(2) == version => previous.address(),
             _ => previous.skip_address(),
         });
         let outcome = OutcomeV1::Put(RecordV1::new(&metadata, form));
@@ -480,7 +480,7 @@ impl Changes {
             reference.address = log.end() + self.open.bytes_through();
             self.open.bytes.extend_from_slice(value);
         }
-        let record = Record::indexed(metadata, form, terms.as_bytes());
+        let record = RecordV1::new(&metadata, form).to_indexed_record(key, terms.as_bytes());
         self.open.pending.push(PendingChange {
             key: key.clone(),
             address,
@@ -526,8 +526,8 @@ impl Changes {
             previous: match previous {
                 None => PreviousV1::Absent,
                 // The comparison is strict because address 0 also means "not in the log".
-                Some(record) if record.address > log.open_segment_start() => {
-                    PreviousV1::At(record.address)
+                Some(record) if record.address() > log.open_segment_start() => {
+                    PreviousV1::At(record.address())
                 }
                 Some(record) => PreviousV1::Record(record.into()),
             },

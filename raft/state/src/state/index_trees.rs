@@ -1,75 +1,117 @@
-//! The entries of the secondary indexes, derived from the [terms](crate::state::terms) of records.
+//! The trees that order the records by something other than their keys: the secondary indexes, which
+//! are derived from the [terms](crate::state::terms) of records, and the expiry order.
 //!
 //! Each index is a [`KeyIndex`] that is ordered by *position*: a row's term followed by its key.
-//! Its entries share the keys and records of [`State::keys`], so a scan yields rows without
-//! lookups. The trees are never written to disk.
+//! Its entries share the records of [`State::keys`], so a scan yields rows without lookups. The
+//! trees are never written to disk.
 //!
 //! **Invariant.** The tree of an ID holds exactly the current records that have a term with that
 //! ID, whether the index is ready, being built or being dropped.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
 use std::sync::LazyLock;
 
 use imbl::OrdMap;
 
-use crate::command::key::Key;
+use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
-use crate::state::key_index::{KeyIndex, Order};
+use crate::state::key_index::{KeyIndex, KeyIter, Order};
 use crate::state::record::Record;
 use crate::state::terms::{IndexId, Terms};
 
-/// The trees that are not empty, by ID. Cheap to clone.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct IndexTrees(OrdMap<IndexId, KeyIndex>);
+/// The trees. Cheap to clone.
+#[derive(Debug, Clone, PartialEq)]
+pub struct IndexTrees {
+    /// The indexes that are not empty.
+    by_id: OrdMap<IndexId, KeyIndex>,
+    /// The records that have a TTL or a session.
+    expiries: KeyIndex,
+}
+
+impl Default for IndexTrees {
+    fn default() -> Self {
+        Self { by_id: OrdMap::new(), expiries: KeyIndex::empty(Order::Expiry) }
+    }
+}
+
+/// Builds the tree of the records for which `prefix` returns what precedes the key in `order`.
+fn build_tree<'a, P: Ord + Copy>(
+    keys: &'a KeyIndex,
+    order: Order,
+    prefix: impl Fn(&'a Record) -> Option<P>,
+) -> KeyIndex {
+    let mut rows = Vec::from_iter(keys.iter().filter_map(|it| Some((prefix(it)?, it))));
+    // A stable sort would need half as much memory again.
+    rows.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.key().cmp(b.1.key())));
+    KeyIndex::from_sorted(rows.into_iter().map(|(_, record)| record.clone()), order)
+}
 
 impl IndexTrees {
-    /// Builds all trees from the records in `keys`.
+    /// Builds all trees from the records in `keys`, one at a time.
     pub fn build(keys: &KeyIndex) -> Self {
-        let mut rows = BTreeMap::<IndexId, Vec<_>>::new();
-        for (key, record) in keys.iter() {
-            for (id, term) in record.terms() {
-                rows.entry(id).or_default().push((term, key, record));
-            }
+        let mut ids = BTreeSet::new();
+        ids.extend(keys.iter().flat_map(|record| record.terms().map(|(id, _)| id)));
+        let build = |id| (id, build_tree(keys, Order::Term(id), |record| record.term(id)));
+        Self {
+            by_id: ids.into_iter().map(build).collect(),
+            expiries: build_tree(keys, Order::Expiry, Record::expiry),
         }
-        let trees = rows.into_iter().map(|(id, mut rows)| {
-            // The sort is stable, so rows with equal terms stay ordered by key.
-            rows.sort_by_key(|row| row.0);
-            let rows = rows.into_iter().map(|(_, key, record)| (key.clone(), record.clone()));
-            (id, KeyIndex::from_sorted(rows, Order::Term(id)))
-        });
-        Self(trees.collect())
     }
 
     /// Adds the entries of `record`, replacing any at the same positions.
-    pub(super) fn insert(&mut self, key: &Key, record: &Record) {
+    pub(super) fn insert(&mut self, record: &Record) {
         for (id, term) in record.terms() {
-            let tree = self.0.entry(id).or_insert_with(|| KeyIndex::empty(Order::Term(id)));
-            tree.upsert_at(&[term, key].concat(), key, |_| record.clone());
+            let tree = self.by_id.entry(id).or_insert_with(|| KeyIndex::empty(Order::Term(id)));
+            tree.upsert(&[term, record.key()].concat(), |_| record.clone());
+        }
+        if record.expiry().is_some() {
+            self.expiries.upsert(&Order::Expiry.position(record), |_| record.clone());
         }
     }
 
     /// Removes the entries of `old`, except those that `new` is going to replace.
-    pub(super) fn remove(&mut self, key: &[u8], old: &Record, new: Option<&Record>) {
+    pub(super) fn remove(&mut self, old: &Record, new: Option<&Record>) {
         for (id, term) in old.terms() {
             if new.and_then(|new| new.term(id)) != Some(term)
-                && let Some(tree) = self.0.get_mut(&id)
+                && let Some(tree) = self.by_id.get_mut(&id)
             {
-                tree.remove(&[term, key].concat());
+                tree.remove(&[term, old.key()].concat());
                 if tree.is_empty() {
-                    self.0.remove(&id);
+                    self.by_id.remove(&id);
                 }
             }
         }
+        if old.expiry().is_some_and(|expiry| new.and_then(Record::expiry) != Some(expiry)) {
+            self.expiries.remove(&Order::Expiry.position(old));
+        }
     }
 
-    /// Returns the hash of each entry's record, or a different number if the entry is misplaced.
+    /// Returns the records that have a TTL or a session, by [`Record::expiry`] and then by key.
+    pub fn expiries(&self) -> KeyIter<'_> {
+        self.expiries.iter()
+    }
+
+    /// Returns the same records from `start`, an expiry and a key, up to and including `last`.
+    pub(super) fn expiries_between(&self, start: (NonZeroU64, &[u8]), last: u64) -> KeyIter<'_> {
+        let start = Key::concat(&start.0.get().to_be_bytes(), start.1);
+        let end = KeyRange::prefix(last.to_be_bytes()).end;
+        self.expiries.range(&KeyRange { start, end })
+    }
+
+    /// Returns the number of entries in all trees.
+    pub(crate) fn entry_count(&self) -> usize {
+        self.by_id.values().map(KeyIndex::len).sum::<usize>() + self.expiries.len()
+    }
+
+    /// Returns the hash of each index entry's record, or a different number if it is misplaced.
     pub fn entry_hashes(&self) -> impl Iterator<Item = u64> {
-        self.0.iter().flat_map(|(id, tree)| {
-            tree.iter().enumerate().map(move |(rank, (key, record))| {
+        self.by_id.iter().flat_map(|(id, tree)| {
+            tree.iter().enumerate().map(move |(rank, record)| {
                 let is_in_place =
-                    |term| tree.is_consistent_at(&[term, &**key].concat(), rank, record.revision);
-                let hash = record.hash(key);
-                if record.term(*id).is_some_and(is_in_place) { hash } else { !hash }
+                    |position: Key| tree.is_consistent_at(&position, rank, record.revision);
+                let hash = record.hash();
+                if record.position(*id).is_some_and(is_in_place) { hash } else { !hash }
             })
         })
     }
@@ -80,19 +122,19 @@ impl State {
     /// and it returns the keys of rows.
     pub fn index_tree(&self, id: IndexId) -> &KeyIndex {
         static EMPTY: LazyLock<KeyIndex> = LazyLock::new(KeyIndex::default);
-        self.index_trees.0.get(&id).unwrap_or(&EMPTY)
+        self.index_trees.by_id.get(&id).unwrap_or(&EMPTY)
     }
 
     /// Replaces the terms of `key`, if it exists, without a revision or an event.
     pub fn set_terms(&mut self, key: &[u8], terms: &Terms) {
-        let Some((key, old)) = self.keys.get_key_value(key) else {
+        let Some(old) = self.keys.get(key) else {
             return;
         };
         if old.encoded_terms() != terms.as_bytes() {
-            let (key, record) = (key.clone(), old.with_terms(terms.as_bytes()));
-            let old = self.keys.insert(key.clone(), record.clone());
-            self.track_change(&key, old.as_ref(), &record);
-            self.dirty.mark_key(&key, old.as_ref());
+            let record = old.with_terms(terms.as_bytes());
+            let old = self.keys.insert(&record);
+            self.track_change(old.as_ref(), &record);
+            self.dirty.mark_key(&key.into(), old.as_ref());
         }
     }
 }

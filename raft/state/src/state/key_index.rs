@@ -2,32 +2,42 @@
 //! order-statistic tree; Cormen et al., *Introduction to Algorithms*, 3rd edition, 14.1).
 //!
 //! Every page of an etcd list reports the number of keys in its range, which takes logarithmic time
-//! here. A node allocates at most one spare entry, so the memory per key does not depend on how full
-//! the nodes are.
+//! here. An entry of a leaf is a pointer to a [`Record`], which contains its key. A node allocates at
+//! most one spare entry.
 //!
 //! The same tree holds each [secondary index](crate::state::index_trees), in another order. There,
 //! lookups, ranges and branches use positions in place of keys. A branch has its own copy of each
 //! [`separator`], so it never keeps a removed record in memory.
 //!
 //! **Invariants.**
-//! - All leaves have the same depth. Every node but the root has at least [`WIDTH_MIN`] entries.
+//! - All leaves have the same depth. Every node but the root has a width within [`LEAF_WIDTH`] or
+//!   [`BRANCH_WIDTH`].
 //! - The key of a branch's entry is above all keys of the previous child, and above none of its
 //!   own. That of the first entry is the branch's own key in its parent, and is never compared.
 
 use std::cmp::Ordering;
 use std::hint::black_box;
-use std::ops::Range;
+use std::num::NonZeroU64;
+use std::ops::{Range, RangeInclusive};
 use std::{fmt, slice};
 
 use triomphe::Arc;
 
-use crate::command::key::{INLINE_BYTES_MAX, Key, KeyRange};
+use crate::command::key::{Key, KeyRange};
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
 
-/// Maximum number of entries in a node. A write copies the nodes that it shares with a view.
-const WIDTH_MAX: usize = if cfg!(test) { 8 } else { 19 };
-const WIDTH_MIN: usize = WIDTH_MAX / 3;
+/// The number of entries in a node. A write copies the nodes that it shares with a view, and
+/// [`ENTRY_BYTES`] follows from the minimums.
+const LEAF_WIDTH: RangeInclusive<usize> = if cfg!(test) { 2..=8 } else { LEAF_ENTRIES_MIN..=39 };
+const BRANCH_WIDTH: RangeInclusive<usize> = if cfg!(test) { 2..=8 } else { 8..=19 };
+/// The most that a tree takes for each entry, without separators that are not inline. The worst
+/// leaf has 17 entries: 160 bytes for them, 48 for the node, and 71 in the branches above it.
+pub(super) const ENTRY_BYTES: u64 = 17;
+/// The fewest entries that share a leaf, and so a separator.
+pub(super) const LEAF_ENTRIES_MIN: usize = 16;
+/// The most that a leaf takes, with its share of the branches.
+pub(super) const LEAF_BYTES_MAX: u64 = 512;
 
 /// Keys and their records, in byte order. Cheap to clone.
 #[derive(Clone)]
@@ -47,11 +57,28 @@ pub(super) enum Order {
     Key,
     /// By the term with this ID, followed by the key.
     Term(IndexId),
+    /// By the big-endian [`Record::expiry`], followed by the key.
+    Expiry,
+}
+
+impl Order {
+    /// Returns the bytes by which `record` is ordered.
+    pub(super) fn position(self, record: &Record) -> Key {
+        match self {
+            Self::Key => record.key().into(),
+            Self::Term(id) => record.position(id).unwrap_or_default(),
+            Self::Expiry => Key::concat(&expiry_bytes(record), record.key()),
+        }
+    }
+}
+
+fn expiry_bytes(record: &Record) -> [u8; 8] {
+    record.expiry().map_or(0, NonZeroU64::get).to_be_bytes()
 }
 
 #[derive(Clone)]
 enum Node {
-    Leaf(Vec<(Key, Record)>, Order),
+    Leaf(Vec<Record>, Order),
     Branch(Vec<(Key, KeyIndex)>),
 }
 
@@ -70,11 +97,7 @@ impl Node {
     /// Returns the key, position or separator by which the entry at `index` is ordered.
     fn sort_key(&self, index: usize) -> Key {
         match self {
-            Self::Leaf(all, Order::Key) => all[index].0.clone(),
-            Self::Leaf(all, Order::Term(id)) => {
-                let (key, record) = &all[index];
-                record.position(*id, key).unwrap_or_default()
-            }
+            Self::Leaf(all, order) => order.position(&all[index]),
             Self::Branch(all) => all[index].0.clone(),
         }
     }
@@ -82,35 +105,31 @@ impl Node {
     /// Returns whether `revision` is that of a record, or the highest of a child.
     fn has_revision(&self, revision: u64) -> bool {
         match self {
-            Self::Leaf(all, _) => all.iter().any(|it| it.1.revision == revision),
+            Self::Leaf(all, _) => all.iter().any(|it| it.revision == revision),
             Self::Branch(all) => all.iter().any(|it| it.1.revision_max == revision),
         }
     }
 
     fn revision_max(&self) -> u64 {
         match self {
-            Self::Leaf(all, _) => all.iter().fold(0, |max, it| it.1.revision.max(max)),
+            Self::Leaf(all, _) => all.iter().fold(0, |max, it| it.revision.max(max)),
             Self::Branch(all) => all.iter().fold(0, |max, it| it.1.revision_max.max(max)),
         }
     }
 }
 
-/// Returns a key that is above `last` and not above `first`, the keys on either side of the boundary
-/// between two leaves. It is the shortest one if that fits inline, so that a search need not follow a
-/// pointer (Bayer and Unterauer, *Prefix B-Trees*, 1977). Otherwise it is `first`.
+/// Returns the shortest key that is above `last` and not above `first`, the keys on either side of the
+/// boundary between two leaves (Bayer and Unterauer, *Prefix B-Trees*, 1977).
 fn separator(last: &[u8], first: Key) -> Key {
     let difference = first.iter().enumerate().position(|(at, byte)| last.get(at) != Some(byte));
-    match difference {
-        Some(at) if at < INLINE_BYTES_MAX => first[..=at].into(),
-        _ => first,
-    }
+    difference.map(|at| first[..=at].into()).unwrap_or(first)
 }
 
 /// Like [`slice::binary_search_by`], as a jump search (Shneiderman, 1978). The binary search has no
 /// branches, so it waits for one cache miss after another. Here the CPU overlaps them, which halves
 /// the time of a lookup among long keys.
 fn jump_search<T>(entries: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usize, usize> {
-    const JUMP: usize = WIDTH_MAX.isqrt();
+    const JUMP: usize = if cfg!(test) { 2 } else { 4 };
     let mut index = 0;
     while index + JUMP <= entries.len() && compare(&entries[index + JUMP - 1]).is_lt() {
         index += JUMP;
@@ -125,17 +144,18 @@ fn jump_search<T>(entries: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usi
     Err(index)
 }
 
-fn search(entries: &[(Key, Record)], order: Order, position: &[u8]) -> Result<usize, usize> {
+fn search(entries: &[Record], order: Order, position: &[u8]) -> Result<usize, usize> {
+    // A prefetch: the keys are in the records, whose cache misses overlap in this loop.
+    black_box(entries.iter().fold(0, |bits, record| bits | record.revision));
+    let compare = |prefix: &[u8], record: &Record| {
+        (prefix, record.key()).cmp(&position.split_at(prefix.len().min(position.len())))
+    };
     match order {
-        Order::Key => jump_search(entries, |(key, _)| (**key).cmp(position)),
+        Order::Key => entries.binary_search_by(|record| record.key().cmp(position)),
         Order::Term(id) => {
-            // A prefetch: the terms are in the records, whose cache misses overlap in this loop.
-            black_box(entries.iter().fold(0, |bits, (_, record)| bits | record.revision));
-            jump_search(entries, |(key, record)| {
-                let term = record.term(id).unwrap_or_default();
-                (term, &**key).cmp(&position.split_at(term.len().min(position.len())))
-            })
+            entries.binary_search_by(|record| compare(record.term(id).unwrap_or_default(), record))
         }
+        Order::Expiry => entries.binary_search_by(|record| compare(&expiry_bytes(record), record)),
     }
 }
 
@@ -146,8 +166,8 @@ fn child_index(children: &[(Key, KeyIndex)], key: &[u8]) -> usize {
     }
 }
 
-/// Rounds the capacity up to an even number. That halves the reallocations, and from 8 entries on, a
-/// leaf stays in the same size class of jemalloc.
+/// Rounds the capacity up to an even number. That halves the reallocations, and a leaf stays in the
+/// same size class.
 fn insert_even<T>(entries: &mut Vec<T>, index: usize, entry: T) {
     let capacity = (entries.len() + 1).next_multiple_of(2);
     entries.reserve_exact(capacity - entries.len());
@@ -168,7 +188,7 @@ fn split_child(children: &mut Vec<(Key, KeyIndex)>, index: usize) {
         right
     }
     let left = &mut children[index].1;
-    if left.width() > WIDTH_MAX {
+    if left.is_too_wide() {
         let right = match Arc::make_mut(&mut left.node) {
             Node::Leaf(entries, order) => Node::Leaf(halve(entries), *order),
             Node::Branch(entries) => Node::Branch(halve(entries)),
@@ -187,7 +207,7 @@ impl KeyIndex {
 
     fn new(node: Node) -> Self {
         let (len, created_max) = match &node {
-            Node::Leaf(all, _) => (all.len(), all.iter().map(|it| it.1.created_revision()).max()),
+            Node::Leaf(all, _) => (all.len(), all.iter().map(Record::created_revision).max()),
             Node::Branch(all) => {
                 (all.iter().map(|it| it.1.len).sum(), all.iter().map(|it| it.1.created_max).max())
             }
@@ -204,10 +224,17 @@ impl KeyIndex {
         }
     }
 
-    fn width(&self) -> usize {
+    fn is_too_wide(&self) -> bool {
         match &*self.node {
-            Node::Leaf(entries, _) => entries.len(),
-            Node::Branch(children) => children.len(),
+            Node::Leaf(entries, _) => entries.len() > *LEAF_WIDTH.end(),
+            Node::Branch(children) => children.len() > *BRANCH_WIDTH.end(),
+        }
+    }
+
+    fn is_too_narrow(&self) -> bool {
+        match &*self.node {
+            Node::Leaf(entries, _) => entries.len() < *LEAF_WIDTH.start(),
+            Node::Branch(children) => children.len() < *BRANCH_WIDTH.start(),
         }
     }
 
@@ -223,42 +250,37 @@ impl KeyIndex {
 
     /// Returns the record of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&Record> {
-        self.get_key_value(key).map(|(_, record)| record)
-    }
-
-    pub(crate) fn get_key_value(&self, key: &[u8]) -> Option<(&Key, &Record)> {
         match &*self.node {
-            Node::Leaf(all, order) => {
-                search(all, *order, key).ok().map(|index| (&all[index].0, &all[index].1))
-            }
-            Node::Branch(children) => children[child_index(children, key)].1.get_key_value(key),
+            Node::Leaf(all, order) => search(all, *order, key).ok().map(|index| &all[index]),
+            Node::Branch(children) => children[child_index(children, key)].1.get(key),
         }
     }
 
-    /// Sets the record of `key`, and returns the previous one.
-    pub fn insert(&mut self, key: Key, record: Record) -> Option<Record> {
-        self.upsert(&key, |_| record).1
+    /// Inserts `record` under its key, and returns the previous one.
+    pub fn insert(&mut self, record: &Record) -> Option<Record> {
+        self.upsert(record.key(), |_| record.clone()).1
     }
 
-    /// Inserts `entries`. An empty index takes them in linear time if they are in ascending order.
-    pub fn extend(&mut self, entries: Vec<(Key, Record)>) {
-        if self.is_empty() && entries.is_sorted_by(|a, b| a.0 < b.0) {
-            *self = Self::from_sorted(entries.into_iter(), Order::Key);
+    /// Inserts `records`. An empty index takes them in linear time if they are in ascending order.
+    pub fn extend(&mut self, records: Vec<Record>) {
+        if self.is_empty() && records.is_sorted_by(|a, b| a.key() < b.key()) {
+            *self = Self::from_sorted(records.into_iter(), Order::Key);
         } else {
-            entries.into_iter().for_each(|(key, record)| drop(self.insert(key, record)));
+            records.iter().for_each(|record| drop(self.insert(record)));
         }
     }
 
     /// Builds a tree in linear time from `entries` that ascend in `order`.
     pub(super) fn from_sorted(
-        entries: impl ExactSizeIterator<Item = (Key, Record)>,
+        entries: impl ExactSizeIterator<Item = Record>,
         order: Order,
     ) -> Self {
         fn pack<T>(
             mut rest: impl ExactSizeIterator<Item = T>,
+            width_max: usize,
             node: impl Fn(Vec<T>) -> Node,
         ) -> Vec<(Key, KeyIndex)> {
-            let count = rest.len().div_ceil(WIDTH_MAX);
+            let count = rest.len().div_ceil(width_max);
             let mut children = Vec::<(Key, KeyIndex)>::with_capacity(count);
             for nodes_left in (1..=count).rev() {
                 let width = rest.len() / nodes_left;
@@ -268,31 +290,22 @@ impl KeyIndex {
             }
             children
         }
-        let mut level = pack(entries, |entries| Node::Leaf(entries, order));
+        let mut level = pack(entries, *LEAF_WIDTH.end(), |entries| Node::Leaf(entries, order));
         while level.len() > 1 {
-            level = pack(level.into_iter(), Node::Branch);
+            level = pack(level.into_iter(), *BRANCH_WIDTH.end(), Node::Branch);
         }
         level.pop().map_or_else(|| Self::empty(order), |(_, root)| root)
     }
 
-    /// Sets `key` to what `new` makes of its record. Returns the new and the previous record.
+    /// Sets the entry at `position` to what `new` makes of its record. The new record must have that
+    /// position. Returns the new and the previous record.
     pub(crate) fn upsert(
         &mut self,
-        key: &Key,
-        new: impl FnOnce(Option<&Record>) -> Record,
-    ) -> (Record, Option<Record>) {
-        self.upsert_at(key, key, new)
-    }
-
-    /// Like [`KeyIndex::upsert`], for a tree in any order. The new record must have `position`.
-    pub(super) fn upsert_at(
-        &mut self,
         position: &[u8],
-        key: &Key,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
-        let records = self.upsert_below(position, key, new);
-        if self.width() > WIDTH_MAX {
+        let records = self.upsert_below(position, new);
+        if self.is_too_wide() {
             let mut children = vec![(Key::default(), std::mem::take(self))];
             split_child(&mut children, 0);
             *self = Self::new(Node::Branch(children));
@@ -303,26 +316,25 @@ impl KeyIndex {
     fn upsert_below(
         &mut self,
         position: &[u8],
-        key: &Key,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
         let (record, old) = match Arc::make_mut(&mut self.node) {
             Node::Leaf(entries, order) => match search(entries, *order, position) {
                 Ok(index) => {
-                    let record = new(Some(&entries[index].1));
+                    let record = new(Some(&entries[index]));
                     self.created_max = self.created_max.max(record.created_revision());
-                    (record.clone(), Some(std::mem::replace(&mut entries[index].1, record)))
+                    (record.clone(), Some(std::mem::replace(&mut entries[index], record)))
                 }
                 Err(index) => {
                     let record = new(None);
                     self.created_max = self.created_max.max(record.created_revision());
-                    insert_even(entries, index, (key.clone(), record.clone()));
+                    insert_even(entries, index, record.clone());
                     (record, None)
                 }
             },
             Node::Branch(children) => {
                 let index = child_index(children, position);
-                let records = children[index].1.upsert_below(position, key, new);
+                let records = children[index].1.upsert_below(position, new);
                 self.created_max = self.created_max.max(children[index].1.created_max);
                 split_child(children, index);
                 records
@@ -337,8 +349,8 @@ impl KeyIndex {
         (record, old)
     }
 
-    /// Removes `key`, and returns it with its record.
-    pub fn remove(&mut self, key: &[u8]) -> Option<(Key, Record)> {
+    /// Removes `key`, and returns its record.
+    pub fn remove(&mut self, key: &[u8]) -> Option<Record> {
         let removed = self.remove_below(key);
         if let Node::Branch(children) = &*self.node
             && let [(_, only)] = &children[..]
@@ -348,7 +360,7 @@ impl KeyIndex {
         removed
     }
 
-    fn remove_below(&mut self, key: &[u8]) -> Option<(Key, Record)> {
+    fn remove_below(&mut self, key: &[u8]) -> Option<Record> {
         let removed = match Arc::make_mut(&mut self.node) {
             Node::Leaf(entries, order) => {
                 let index = search(entries, *order, key).ok()?;
@@ -357,7 +369,7 @@ impl KeyIndex {
             Node::Branch(children) => {
                 let index = child_index(children, key);
                 let removed = children[index].1.remove_below(key)?;
-                if children[index].1.width() < WIDTH_MIN {
+                if children[index].1.is_too_narrow() {
                     let left = index.saturating_sub(1);
                     let (_, right) = remove_exact(children, left + 1);
                     children[left].1 = Self::new(match (&*children[left].1.node, &*right.node) {
@@ -373,11 +385,22 @@ impl KeyIndex {
             }
         };
         self.len -= 1;
-        self.forget_revision(removed.1.revision);
+        self.forget_revision(removed.revision);
         Some(removed)
     }
 
-    /// Returns all keys and their records.
+    /// Drops the leaves that precede that of `key`. The tree may only be read afterwards.
+    pub fn release_before(&mut self, key: &[u8]) {
+        if matches!(*self.node, Node::Branch(_))
+            && let Node::Branch(children) = Arc::make_mut(&mut self.node)
+        {
+            children.drain(..child_index(children, key));
+            children[0].1.release_before(key);
+            self.len = children.iter().map(|(_, child)| child.len).sum();
+        }
+    }
+
+    /// Returns all records.
     pub fn iter(&self) -> KeyIter<'_> {
         KeyIter { index: self, front: [].iter(), ranks: 0..self.len, back: [].iter() }
     }
@@ -396,7 +419,7 @@ impl KeyIndex {
         match &*self.node {
             _ if start == end || self.created_max <= revision => end - start,
             Node::Leaf(entries, _) => {
-                entries[start..end].iter().filter(|it| it.1.created_revision() <= revision).count()
+                entries[start..end].iter().filter(|it| it.created_revision() <= revision).count()
             }
             Node::Branch(children) => children.iter().fold(0, |count, (_, child)| {
                 let ranks = start.min(child.len)..end.min(child.len);
@@ -417,7 +440,7 @@ impl KeyIndex {
     fn has_newer_rank(&self, Range { mut start, mut end }: Range<usize>, revision: u64) -> bool {
         match &*self.node {
             _ if start == end || self.revision_max <= revision => false,
-            Node::Leaf(entries, _) => entries[start..end].iter().any(|it| it.1.revision > revision),
+            Node::Leaf(entries, _) => entries[start..end].iter().any(|it| it.revision > revision),
             Node::Branch(children) => children.iter().any(|(_, child)| {
                 let ranks = start.min(child.len)..end.min(child.len);
                 (start, end) = (start - ranks.start, end - ranks.end);
@@ -427,10 +450,10 @@ impl KeyIndex {
     }
 
     /// Returns the key at `position` among those in two ranges, in logarithmic time.
-    pub(crate) fn key_at(&self, [low, high]: &[KeyRange; 2], position: u64) -> Option<&Key> {
+    pub(crate) fn key_at(&self, [low, high]: &[KeyRange; 2], position: u64) -> Option<&[u8]> {
         let mut ranks = self.ranks(low).chain(self.ranks(high));
         let (leaf, index) = self.leaf_at(ranks.nth(usize::try_from(position).ok()?)?);
-        Some(&leaf[index].0)
+        Some(leaf[index].key())
     }
 
     /// Returns whether searches find `position` at `rank`, and notice its `revision`.
@@ -458,7 +481,7 @@ impl KeyIndex {
     }
 
     /// Returns the leaf with the key of this `rank`, and the key's index in it.
-    fn leaf_at(&self, mut rank: usize) -> (&[(Key, Record)], usize) {
+    fn leaf_at(&self, mut rank: usize) -> (&[Record], usize) {
         match &*self.node {
             Node::Leaf(entries, _) => (entries, rank),
             Node::Branch(children) => {
@@ -486,21 +509,21 @@ impl PartialEq for KeyIndex {
 
 impl fmt::Debug for KeyIndex {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_map().entries(self.iter()).finish()
+        f.debug_list().entries(self.iter()).finish()
     }
 }
 
 /// An iterator over a range of a [`KeyIndex`].
 pub struct KeyIter<'a> {
     index: &'a KeyIndex,
-    front: slice::Iter<'a, (Key, Record)>,
+    front: slice::Iter<'a, Record>,
     /// The keys between `front` and `back`.
     ranks: Range<usize>,
-    back: slice::Iter<'a, (Key, Record)>,
+    back: slice::Iter<'a, Record>,
 }
 
 impl<'a> Iterator for KeyIter<'a> {
-    type Item = (&'a Key, &'a Record);
+    type Item = &'a Record;
 
     #[inline]
     fn next(&mut self) -> Option<Self::Item> {
@@ -509,7 +532,7 @@ impl<'a> Iterator for KeyIter<'a> {
             self.front = leaf[first..leaf.len().min(first + self.ranks.len())].iter();
             self.ranks.start += self.front.len();
         }
-        self.front.next().or_else(|| self.back.next()).map(|(key, record)| (key, record))
+        self.front.next().or_else(|| self.back.next())
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
@@ -534,7 +557,7 @@ impl DoubleEndedIterator for KeyIter<'_> {
             self.back = leaf[(last + 1).saturating_sub(self.ranks.len())..=last].iter();
             self.ranks.end -= self.back.len();
         }
-        self.back.next_back().or_else(|| self.front.next_back()).map(|(key, record)| (key, record))
+        self.back.next_back().or_else(|| self.front.next_back())
     }
 
     fn nth_back(&mut self, n: usize) -> Option<Self::Item> {
@@ -552,6 +575,7 @@ mod tests {
     use rand::{RngExt, SeedableRng};
 
     use super::*;
+    use crate::command::key::INLINE_BYTES_MAX;
     use crate::state::record::{Metadata, ValueV1};
 
     fn assert_exact_revisions(index: &KeyIndex) {
@@ -562,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn separator_is_the_shortest_prefix_that_fits_inline() {
+    fn separator_is_the_shortest_prefix() {
         let after = |bytes: usize, rest: &str| "x".repeat(bytes) + rest;
         for (last, first, expected) in [
             (after(0, "apple"), after(0, "banana"), after(0, "b")),
@@ -570,7 +594,7 @@ mod tests {
             (after(0, "ab"), after(0, "ab\0"), after(0, "ab\0")),
             (after(0, "abz"), after(0, "ac"), after(0, "ac")),
             (after(21, "ab"), after(21, "cd"), after(21, "c")),
-            (after(22, "ab"), after(22, "cd"), after(22, "cd")),
+            (after(22, "ab"), after(22, "cd"), after(22, "c")),
         ] {
             assert_eq!(separator(last.as_bytes(), first.into()), *expected, "after {last:?}");
         }
@@ -592,28 +616,29 @@ mod tests {
                 // An import can lower the revision of a key.
                 let revision = if rng.random_ratio(1, 4) { step / 2 } else { step };
                 let metadata = Metadata::new("".into(), revision, revision, 1, None);
-                let record = Record::new(metadata, ValueV1::Inline(b""));
-                assert_eq!(index.insert(key.clone(), record.clone()), model.insert(key, record));
+                let record = Record::new(&key, &metadata, ValueV1::Inline(b""));
+                assert_eq!(index.insert(&record), model.insert(key, record));
             } else {
-                assert_eq!(index.remove(&key), model.remove_entry(&key));
+                assert_eq!(index.remove(&key), model.remove(&key));
             }
             if step % 1700 == 0 {
                 index = KeyIndex::default();
-                index.extend(model.clone().into_iter().collect());
+                index.extend(model.values().cloned().collect());
             }
             if step % 50 == 0 {
                 views.push((index.clone(), model.clone(), rng.random_range(step / 2..=step)));
             }
         }
         for (index, model, revision) in views {
-            assert!(index.len() == model.len() && index.iter().eq(&model));
+            assert!(index.len() == model.len() && index.iter().eq(model.values()));
             let range = KeyRange { start: random_key(&mut rng), end: Some(random_key(&mut rng)) };
             assert_eq!(index.get(&range.start), model.get(&range.start));
-            let (mut found, mut expected) = (index.range(&range), model.range(range.bounds()));
-            let old = expected.clone().filter(|(_, record)| record.created_revision() <= revision);
+            let mut found = index.range(&range);
+            let mut expected = model.range(range.bounds()).map(|(_, record)| record);
+            let old = expected.clone().filter(|record| record.created_revision() <= revision);
             assert_eq!(index.count_created(&range, revision), old.count());
             assert_exact_revisions(&index);
-            if let Some(newest @ 1..) = expected.clone().map(|(_, record)| record.revision).max() {
+            if let Some(newest @ 1..) = expected.clone().map(|record| record.revision).max() {
                 assert!(index.has_newer(&range, newest - 1) && !index.has_newer(&range, newest));
             }
             for _ in 0..=model.len() {

@@ -3,6 +3,7 @@
 use std::num::NonZeroU64;
 
 use hearthdb_io::threads::blocking::in_place;
+use smol_str::SmolStr;
 
 use crate::command::index::ROW_INDEXES_MAX;
 use crate::command::key::Key;
@@ -12,7 +13,7 @@ use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
 use crate::state::memory;
-use crate::state::record::{ContentType, Metadata, Record};
+use crate::state::record::{Metadata, Record};
 
 impl State {
     /// Sets a key and returns whether it was created.
@@ -80,7 +81,7 @@ impl State {
         changes: &mut Changes,
         key: Key,
         value: &[u8],
-        attributes: impl FnOnce(Option<&Record>) -> (ContentType, Option<NonZeroU64>),
+        attributes: impl FnOnce(Option<&Record>) -> (SmolStr, Option<NonZeroU64>),
     ) -> bool {
         let revision = changes.revision();
         self.write_record(changes, key, value, |old| {
@@ -104,16 +105,17 @@ impl State {
         let (record, old) = self.keys.upsert(&key, |old| {
             changes.put(log, &key, metadata(old), (value, &terms), inline_bytes_max, old)
         });
-        self.track_change(&key, old.as_ref(), &record);
+        self.track_change(old.as_ref(), &record);
         self.dirty.mark_key(&key, old.as_ref());
         old.is_none()
     }
 
     /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, changes: &mut Changes, key: &[u8], removal: Removal) -> bool {
-        let Some((key, old)) = self.discard_key(key) else {
+        let Some(old) = self.discard_key(key) else {
             return false;
         };
+        let key = Key::from(key);
         self.dirty.mark_key(&key, Some(&old));
         changes.remove(&self.history.log, key, old, removal);
         true
@@ -123,15 +125,15 @@ impl State {
         if self.count_prefix(prefix) > PREFIX_KEYS_MAX {
             return Reply::PrefixTooLarge { keys_max: PREFIX_KEYS_MAX as u64 };
         }
-        let keys: Vec<Key> = self.scan_prefix(prefix).map(|(key, _)| key.clone()).collect();
-        self.delete_all(changes, &keys);
-        Reply::PrefixDeleted { keys: keys.len() as u64 }
+        let records: Vec<Record> = self.scan_prefix(prefix).cloned().collect();
+        self.delete_all(changes, &records);
+        Reply::PrefixDeleted { keys: records.len() as u64 }
     }
 
-    pub(super) fn delete_all(&mut self, changes: &mut Changes, keys: &[Key]) {
-        self.change_many(keys.len(), |state| {
-            for key in keys {
-                state.remove(changes, key, Removal::Deleted);
+    pub(super) fn delete_all(&mut self, changes: &mut Changes, records: &[Record]) {
+        self.change_many(records.len(), |state| {
+            for record in records {
+                state.remove(changes, record.key(), Removal::Deleted);
             }
         });
     }
@@ -143,8 +145,8 @@ impl State {
         self.change_many(changes.undo_log().count(), |state| {
             for (key, previous) in changes.undo_log() {
                 if let Some(previous) = previous {
-                    let undone = state.keys.insert(key.clone(), previous.clone());
-                    state.track_change(key, undone.as_ref(), previous);
+                    let undone = state.keys.insert(previous);
+                    state.track_change(undone.as_ref(), previous);
                 } else {
                     state.discard_key(key);
                 }
@@ -176,72 +178,65 @@ impl State {
     }
 
     /// Updates all that is derived from `keys`, in which `record` has replaced `old`.
-    pub(super) fn track_change(&mut self, key: &Key, old: Option<&Record>, record: &Record) {
-        // Untrack the old record first. If both records have the same expiry time, the opposite
-        // order would remove the new record's entry from the expiry index.
+    pub(super) fn track_change(&mut self, old: Option<&Record>, record: &Record) {
         if let Some(old) = old {
-            self.untrack_record(key, old);
-            self.index_trees.remove(key, old, Some(record));
+            self.untrack_record(old);
+            self.index_trees.remove(old, Some(record));
         }
-        self.track_record(key, record);
-        if !record.encoded_terms().is_empty() {
-            // The entries share the allocation of a long key, which an overwrite does not replace.
-            let stored = old.and_then(|_| self.keys.get_key_value(key));
-            self.index_trees.insert(stored.map_or(key, |(key, _)| key), record);
-        }
+        self.track_record(record);
+        self.index_trees.insert(record);
     }
 
     /// Removes `key` and all that is derived from it, without a revision or history.
-    pub fn discard_key(&mut self, key: &[u8]) -> Option<(Key, Record)> {
-        let (key, old) = self.keys.remove(key)?;
-        self.untrack_record(&key, &old);
-        self.index_trees.remove(&key, &old, None);
-        Some((key, old))
+    pub fn discard_key(&mut self, key: &[u8]) -> Option<Record> {
+        let old = self.keys.remove(key)?;
+        self.untrack_record(&old);
+        self.index_trees.remove(&old, None);
+        Some(old)
     }
 
     /// Adds a record to all that is derived from `keys`, except for the index trees, which loading
     /// builds at the end.
-    pub fn track_record(&mut self, key: &[u8], record: &Record) {
-        self.data_bytes += record_bytes(key, record);
+    pub fn track_record(&mut self, record: &Record) {
+        let key = record.key();
+        let (memory_bytes, level_11_extra_bytes) = memory::record_usage(record);
+        self.data_bytes += record_bytes(record);
         self.stored_bytes += stored_bytes(record);
         self.term_bytes += record.encoded_terms().len() as u64;
-        self.memory_bytes += memory::record_bytes(key, record);
-        self.hash = self.hash.wrapping_add(record.hash(key));
+        self.memory_bytes += memory_bytes;
+        self.level_11_extra_bytes += level_11_extra_bytes;
+        self.hash = self.hash.wrapping_add(record.hash());
         self.sessions.track(key, record);
         self.once.track(key, record);
         self.track_policy(key, Some(record));
         self.track_index_definition(key, Some(record));
-        if let Some(expires_at_ms) = record.expiry() {
-            self.expiries.insert((expires_at_ms, key.into()));
-        }
     }
 
     /// Reverses [`State::track_record`].
-    pub(crate) fn untrack_record(&mut self, key: &[u8], record: &Record) {
-        let bytes = record_bytes(key, record);
+    pub(crate) fn untrack_record(&mut self, record: &Record) {
+        let key = record.key();
+        let bytes = record_bytes(record);
+        let (memory_bytes, level_11_extra_bytes) = memory::record_usage(record);
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
         self.term_bytes -= record.encoded_terms().len() as u64;
-        self.memory_bytes -= memory::record_bytes(key, record);
-        self.hash = self.hash.wrapping_sub(record.hash(key));
+        self.memory_bytes -= memory_bytes;
+        self.level_11_extra_bytes -= level_11_extra_bytes;
+        self.hash = self.hash.wrapping_sub(record.hash());
         self.sessions.untrack(key, record);
         self.once.untrack(key, record);
         self.track_policy(key, None);
         self.track_index_definition(key, None);
-        if let Some(expires_at_ms) = record.expiry() {
-            let removed = self.expiries.remove(&(expires_at_ms, Key::from(key)));
-            debug_assert!(removed.is_some(), "{key:?} is not in the expiry index");
-        }
     }
 }
 
 /// Returns the number of bytes that a key counts towards the data quota.
-pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
-    if is_once_key(key) {
+pub(super) fn record_bytes(record: &Record) -> u64 {
+    if is_once_key(record.key()) {
         return 0;
     }
-    (key.len() + record.value_bytes() + record.content_type.len()) as u64
+    (record.key().len() + record.value_bytes() + record.content_type().len()) as u64
 }
 
 fn stored_bytes(record: &Record) -> u64 {

@@ -95,7 +95,7 @@ fn lock_range_end(lock: &str) -> String {
 impl State {
     /// Returns the queue of a lock: first the holders, then the waiters.
     pub fn lock_entries<'a>(&'a self, lock: &str) -> impl Iterator<Item = LockEntry<'a>> + use<'a> {
-        self.scan_prefix(lock_prefix(lock)).map(|(_, record)| LockEntry::decode(record))
+        self.scan_prefix(lock_prefix(lock)).map(LockEntry::decode)
     }
 
     /// Returns the names of the held locks that begin with `prefix` and sort after `after`, in byte
@@ -111,7 +111,7 @@ impl State {
         };
         std::iter::from_fn(move || {
             let (start, end) = (Key::from(&from), None);
-            let (key, _) = self.range(&KeyRange { start, end }).next()?;
+            let key = self.range(&KeyRange { start, end }).next()?.key();
             let name = lock_name_of_key(key)?;
             from = lock_range_end(name);
             name.starts_with(prefix).then_some(name)
@@ -126,13 +126,13 @@ impl State {
 
     /// Returns the names of the locks that a session holds or waits for, in byte order.
     pub fn locks_of_session(&self, session: u64) -> impl Iterator<Item = &str> {
-        self.attached_keys_from(session, LOCK_PREFIX.into()).map_while(|key| lock_name_of_key(key))
+        self.attached_keys_from(session, LOCK_PREFIX.as_bytes()).map_while(lock_name_of_key)
     }
 
     pub(super) fn lock_entry_of(&self, lock: &str, session: u64) -> Option<LockEntry<'_>> {
         let prefix = lock_prefix(lock);
         let key = self
-            .attached_keys_from(session, Key::from(&prefix))
+            .attached_keys_from(session, prefix.as_bytes())
             .next()
             .filter(|key| key.starts_with(prefix.as_bytes()))?;
         self.keys.get(key).map(LockEntry::decode)

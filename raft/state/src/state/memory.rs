@@ -1,24 +1,25 @@
 //! The memory that the state takes, which `storage.memory_bytes_max` limits.
 //!
-//! Sizes follow from the layout of the data structures and from jemalloc's size classes. Tree nodes
-//! count as half full, which they are after keys were inserted in ascending order. The cluster test
-//! `memory_quota_matches_allocated_memory` compares the result with the allocator's statistics.
+//! Sizes follow from the layout of the data structures, and from the size classes that jemalloc and
+//! mimalloc share. Tree nodes count as empty as they can be. `tests/row-layout` compares the result
+//! with what the allocators have handed out.
 //!
-//! No result of a command depends on these sizes, so they may differ between versions.
+//! No result of a command depends on these sizes, so they may differ between versions and nodes.
 
 use crate::command::key;
+use crate::command::level::LEVEL_12;
 use crate::command::once_key::is_once_key;
+use crate::state::history::deletion_log_bytes;
+use crate::state::key_index::{ENTRY_BYTES, LEAF_ENTRIES_MIN};
 use crate::state::record::{self, Record};
 use crate::state::terms::TERM_HEADER_BYTES_MAX;
 
-/// Size of a key's entry in the index, with its share of the branch nodes.
-const INDEX_ENTRY_BYTES: u64 = 48;
-/// The same for the expiry index.
-const EXPIRY_ENTRY_BYTES: u64 = 92;
-/// The same for a tombstone.
+/// Size of a tombstone's entry in its tree, with its share of the branch nodes.
 const TOMBSTONE_ENTRY_BYTES: u64 = 124;
 /// The same for an age list.
 const AGE_LIST_ENTRY_BYTES: u64 = 268;
+/// The same for an entry of any tree of records in Hearth 0.6.0.
+const LEVEL_11_ENTRY_BYTES: u64 = 48;
 /// Size of the entry that locates a stored value in a file that garbage collection has written.
 const EXTENT_BYTES: u64 = 16;
 /// Size of a session's entries in the session index and in the leader's table of deadlines.
@@ -32,8 +33,15 @@ pub fn history_allowance_bytes(memory_bytes_max: u64) -> u64 {
     (memory_bytes_max / 8).max(4 << 20)
 }
 
+/// Returns the memory that work such as a backup or a bulk delete may use for a while: the free part of a
+/// quota of `memory_bytes_max`, and an allowance beyond it.
+pub fn spare_bytes(memory_bytes_max: u64, used_bytes: u64) -> u64 {
+    let allowance_bytes = (memory_bytes_max / 8).max(4 << 20);
+    memory_bytes_max.saturating_add(allowance_bytes).saturating_sub(used_bytes)
+}
+
 /// Rounds `bytes` up to a size class: a multiple of 16, with four classes per doubling.
-fn allocation_bytes(bytes: usize) -> u64 {
+pub(super) fn allocation_bytes(bytes: usize) -> u64 {
     bytes.next_multiple_of((bytes.next_power_of_two() / 8).max(16)) as u64
 }
 
@@ -45,49 +53,103 @@ fn name_bytes(length: usize) -> u64 {
     }
 }
 
-/// Returns the memory of a key, given the lengths of its parts. A key `is_expiring` if it has a TTL
-/// or a session. `value` is `None` if the value is not in memory.
-pub(super) fn key_bytes(
-    key: usize,
-    value: Option<usize>,
-    content_type: usize,
-    is_expiring: bool,
-) -> u64 {
-    let record = match value {
-        Some(value) => allocation_bytes(record::HEADER_BYTES + value),
-        None => allocation_bytes(record::HEADER_BYTES + record::VALUE_REF_BYTES) + EXTENT_BYTES,
-    };
-    let content_type = match content_type {
-        0 => 0,
-        length => 32 + name_bytes(length),
-    };
-    // The expiry index has its own copy of the key.
-    let expiry = if is_expiring { EXPIRY_ENTRY_BYTES + name_bytes(key) } else { 0 };
-    record + content_type + INDEX_ENTRY_BYTES + name_bytes(key) + expiry
+/// Returns the memory of an entry in a tree, where it has a position of this length.
+fn entry_bytes(position: usize) -> u64 {
+    ENTRY_BYTES + name_bytes(position).div_ceil(LEAF_ENTRIES_MIN as u64)
 }
 
-/// Returns the memory that a secondary index adds to a row whose term has this `length`. A quarter
-/// is added for the record's size class and for the positions in branch nodes.
-pub(super) fn indexed_bytes(length: usize) -> u64 {
-    INDEX_ENTRY_BYTES + (TERM_HEADER_BYTES_MAX + length + length / 4) as u64
+/// The properties of a record that determine its memory. Sizes are in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct RecordShape<'a> {
+    pub(super) key_bytes: usize,
+    /// `None` if the value is not in memory.
+    pub(super) value_bytes: Option<usize>,
+    pub(super) content_type: &'a str,
+    /// Whether the key has a TTL or a session.
+    pub(super) is_expiring: bool,
 }
 
-/// Returns the memory of `key`, its record and its entries in secondary indexes.
-pub(super) fn record_bytes(key: &[u8], record: &Record) -> u64 {
-    let (content_type, is_expiring) = (record.content_type.len(), record.expiry().is_some());
-    if !key.starts_with(key::INTERNAL_KEY_PREFIX.as_bytes()) {
-        let value = record.inline_value().map(<[u8]>::len);
-        let indexed: u64 = record.terms().map(|(_, term)| indexed_bytes(term.len())).sum();
-        return key_bytes(key.len(), value, content_type, is_expiring) + indexed;
+impl<'a> RecordShape<'a> {
+    pub(super) fn of(record: &'a Record) -> Self {
+        Self {
+            key_bytes: record.key().len(),
+            value_bytes: record.inline_value().map(<[u8]>::len),
+            content_type: record.content_type(),
+            is_expiring: record.expiry().is_some(),
+        }
     }
+
+    /// Returns the most that a client's key with terms of these lengths counts at `feature_level`.
+    pub(super) fn bytes_max(self, terms: &[usize], feature_level: u16) -> u64 {
+        if feature_level < LEVEL_12 {
+            return self.level_11_bytes(terms.iter().copied());
+        }
+        let Self { key_bytes, value_bytes, content_type, .. } = self;
+        let terms_bytes = terms.iter().map(|length| TERM_HEADER_BYTES_MAX + length).sum();
+        let record =
+            record::allocation_bytes_max(key_bytes, terms_bytes, content_type, value_bytes);
+        allocation_bytes(record) + self.entries_bytes(terms.iter().copied())
+    }
+
+    /// Returns the memory of all that refers to the record.
+    fn entries_bytes(self, terms: impl Iterator<Item = usize>) -> u64 {
+        let expiry = self.is_expiring.then_some(size_of::<u64>());
+        let prefixes = terms.chain(expiry).chain([0]);
+        let extent = if self.value_bytes.is_none() { EXTENT_BYTES } else { 0 };
+        prefixes.map(|length| entry_bytes(length + self.key_bytes)).sum::<u64>() + extent
+    }
+
+    /// Returns what Hearth 0.6.0 counts. It had the key in each tree, beside the record.
+    pub(super) fn level_11_bytes(self, terms: impl Iterator<Item = usize>) -> u64 {
+        const RECORD_BYTES: usize = 57;
+        const REFERENCE_BYTES: usize = 20;
+        const EXPIRY_ENTRY_BYTES: u64 = 92;
+        let record = match self.value_bytes {
+            Some(value) => allocation_bytes(RECORD_BYTES + value),
+            None => allocation_bytes(RECORD_BYTES + REFERENCE_BYTES) + EXTENT_BYTES,
+        };
+        let content_type = match self.content_type.len() {
+            0 => 0,
+            length => 32 + name_bytes(length),
+        };
+        let name = name_bytes(self.key_bytes);
+        let expiry = if self.is_expiring { EXPIRY_ENTRY_BYTES + name } else { 0 };
+        let indexed = terms.map(|term| indexed_bytes(self.key_bytes, term, LEVEL_12 - 1));
+        record + content_type + LEVEL_11_ENTRY_BYTES + name + expiry + indexed.sum::<u64>()
+    }
+}
+
+/// Returns the typical memory that a secondary index adds to a row at `feature_level`, given the
+/// lengths of the key and the term. A quarter of the term is added for the record's size class.
+pub(super) fn indexed_bytes(key: usize, term: usize, feature_level: u16) -> u64 {
+    let entry =
+        if feature_level < LEVEL_12 { LEVEL_11_ENTRY_BYTES } else { entry_bytes(term + key) };
+    entry + (TERM_HEADER_BYTES_MAX + term + term / 4) as u64
+}
+
+/// Returns the memory of `record` and its entries in the trees, and how much more Hearth 0.6.0 counts.
+pub(super) fn record_usage(record: &Record) -> (u64, u64) {
     // These have their own budget.
-    if is_once_key(key) {
-        return 0;
+    if is_once_key(record.key()) {
+        return (0, 0);
     }
-    // An internal value is inline at any size. Most are sessions or refer to one.
-    key_bytes(key.len(), Some(0), content_type, is_expiring)
-        + allocation_bytes(record.value_bytes())
-        + SESSION_ENTRY_BYTES
+    let shape = RecordShape::of(record);
+    let terms = || record.terms().map(|(_, term)| term.len());
+    let bytes = allocation_bytes(record.allocation_bytes()) + shape.entries_bytes(terms());
+    if !key::is_internal(record.key()) {
+        return (bytes, shape.level_11_bytes(terms()).saturating_sub(bytes));
+    }
+    // Most internal keys are sessions or refer to one.
+    let level_11_bytes = RecordShape { value_bytes: Some(0), ..shape }.level_11_bytes(terms())
+        + allocation_bytes(record.value_bytes());
+    (bytes + SESSION_ENTRY_BYTES, level_11_bytes.saturating_sub(bytes))
+}
+
+/// Returns the memory that deleting `record` takes until the command has been applied.
+pub fn deletion_memory_bytes(record: &Record) -> u64 {
+    /// The key's entries in the undo log, the events and the dirty set.
+    const ENTRIES_BYTES: u64 = 136;
+    deletion_log_bytes(record) + tombstone_bytes(record.key()) + ENTRIES_BYTES
 }
 
 /// Returns the memory of the tombstone of `key`.

@@ -6,25 +6,25 @@ use crate::command::once_key::is_once_key;
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};
 use crate::state::contents::State;
 use crate::state::indexes::Indexes;
-use crate::state::memory::{age_list_bytes, indexed_bytes, key_bytes, record_bytes};
+use crate::state::memory::{RecordShape, age_list_bytes};
 use crate::state::record::{INLINE_VALUE_BYTES_MAX, Record};
 
 /// Maximum size of a session, lock entry or token without its value, for typical names.
 const INTERNAL_RECORD_BYTES: u64 = 1024;
-/// Maximum length of a counter's value and content type.
+/// Maximum length of a counter's value.
 const COUNTER_BYTES_MAX: usize = 20;
 
 /// The parameters of a put that affect memory usage.
 struct Put<'a> {
     /// `None` keeps the value.
     value: Option<&'a [u8]>,
-    content_type_bytes: usize,
+    content_type: &'a str,
     /// `None` keeps the TTL or session.
     is_expiring: Option<bool>,
 }
 
 impl Put<'_> {
-    fn growth_bytes(self, key: &[u8], indexes: &Indexes, state: Option<&State>) -> u64 {
+    fn growth_bytes(self, key: &[u8], indexes: &Indexes, level: u16, state: Option<&State>) -> u64 {
         if is_once_key(key) {
             return 0;
         }
@@ -34,35 +34,48 @@ impl Put<'_> {
         let inline_bytes = (value_bytes <= inline_bytes_max).then_some(value_bytes);
         let was_expiring = old.is_none_or(|old| old.expiry().is_some());
         let is_expiring = self.is_expiring.unwrap_or(was_expiring);
-        let new_bytes = key_bytes(key.len(), inline_bytes, self.content_type_bytes, is_expiring);
+        let new = RecordShape {
+            key_bytes: key.len(),
+            value_bytes: inline_bytes,
+            content_type: self.content_type,
+            is_expiring,
+        };
         let term_lengths = indexes.maintained(key).filter_map(|index| match (state, self.value) {
             (None, _) => Some(TERM_BYTES_MAX),
             (_, Some(value)) => Some(index.definition.term(value).ok()??.len()),
             (_, None) => Some(old?.term(index.id)?.len()),
         });
-        let new_bytes = new_bytes + term_lengths.map(indexed_bytes).sum::<u64>();
-        new_bytes.saturating_sub(old.map_or(0, |old| record_bytes(key, old)))
+        let new_bytes = new.bytes_max(&Vec::from_iter(term_lengths), level);
+        // Comparing the bounds lets a full store overwrite a value with one of the same size.
+        let old_bytes = old.map_or(0, |old| {
+            let term_lengths = Vec::from_iter(old.terms().map(|(_, term)| term.len()));
+            RecordShape::of(old).bytes_max(&term_lengths, level)
+        });
+        new_bytes.saturating_sub(old_bytes)
     }
 }
 
-/// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
+/// Returns the maximum number of bytes by which `op` raises [`State::memory_quota_bytes`] of `state`,
+/// at feature `level`. An overwrite can add a size class beyond that, when its record's numbers grow.
 /// Without a state, every key counts as new and every term as maximal, which needs no lookup.
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
-pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
+pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
-    let add = |key: &[u8], has_ttl| match old(key) {
-        Some(_) => 0,
-        None => key_bytes(key.len(), Some(COUNTER_BYTES_MAX), COUNTER_BYTES_MAX, has_ttl),
+    let add = |key: &[u8], is_expiring| {
+        let (key_bytes, value_bytes) = (key.len(), Some(COUNTER_BYTES_MAX));
+        let counter =
+            RecordShape { key_bytes, value_bytes, content_type: "text/plain", is_expiring };
+        if old(key).is_some() { 0 } else { counter.bytes_max(&[], level) }
     };
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {
             let put = Put {
                 value: Some(value),
-                content_type_bytes: content_type.len(),
+                content_type,
                 is_expiring: (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never),
             };
-            put.growth_bytes(key, indexes, state)
+            put.growth_bytes(key, indexes, level, state)
         }
         Op::Add { key, .. } => add(key, false),
         Op::AgeAppend { name, .. } => {
@@ -76,31 +89,27 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                 TxnOp::Put { key, value, content_type, ttl_ms, session } => {
                     let put = Put {
                         value: Some(value),
-                        content_type_bytes: content_type.len(),
+                        content_type,
                         is_expiring: Some(ttl_ms.is_some() || session.is_some()),
                     };
-                    put.growth_bytes(key, indexes, state)
+                    put.growth_bytes(key, indexes, level, state)
                 }
                 TxnOp::PutKeepingExpiry { key, value, content_type } => {
-                    let put = Put {
-                        value: Some(value),
-                        content_type_bytes: content_type.len(),
-                        is_expiring: None,
-                    };
-                    put.growth_bytes(key, indexes, state)
+                    let put = Put { value: Some(value), content_type, is_expiring: None };
+                    put.growth_bytes(key, indexes, level, state)
                 }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
                     let put = Put {
                         value: value.as_deref(),
-                        content_type_bytes: kept.map_or(0, |old| old.content_type.len()),
+                        content_type: kept.map_or("", Record::content_type),
                         is_expiring: match session {
                             Attachment::Unchanged => None,
                             Attachment::Detached => Some(false),
                             Attachment::Session(_) | Attachment::Ttl(_) => Some(true),
                         },
                     };
-                    put.growth_bytes(key, indexes, state)
+                    put.growth_bytes(key, indexes, level, state)
                 }
                 TxnOp::Add { key, options, .. } => add(key, options.ttl_ms.is_some()),
                 TxnOp::Delete { .. }
@@ -115,10 +124,10 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
             let growth = puts.iter().map(|entry| {
                 let put = Put {
                     value: Some(&entry.value),
-                    content_type_bytes: 0,
+                    content_type: "",
                     is_expiring: Some(entry.session.is_some()),
                 };
-                put.growth_bytes(&entry.key, indexes, state)
+                put.growth_bytes(&entry.key, indexes, level, state)
             });
             growth.sum()
         }

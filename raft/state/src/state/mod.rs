@@ -60,6 +60,7 @@ pub mod txn_budget;
 mod txn_path;
 mod usage;
 pub mod value_reads;
+mod view_memory;
 pub mod wall_clock;
 
 #[cfg(test)]

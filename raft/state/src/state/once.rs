@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use crate::command::context::principal_share;
 use crate::command::once_key::{ONCE_PREFIX, UserHash, user_of};
 use crate::state::contents::State;
-use crate::state::memory;
+use crate::state::memory::RecordShape;
 use crate::state::record::Record;
 
 /// Size of an entry in [`OnceUsage::by_user`], whose nodes count as half full.
@@ -21,8 +21,11 @@ const USER_SHARE_FACTOR: u64 = 8;
 /// fraction of what is free of it, so ten users leave three tenths.
 const RESERVE_DIVISOR: u64 = 8;
 
+/// Returns more than the record takes, and the same on every node of a cluster that is being upgraded.
 fn record_bytes(key: &[u8], record: &Record) -> u64 {
-    memory::key_bytes(key.len(), Some(record.value_bytes()), 0, true)
+    let (key_bytes, value_bytes) = (key.len(), Some(record.value_bytes()));
+    let shape = RecordShape { key_bytes, value_bytes, content_type: "", is_expiring: true };
+    shape.level_11_bytes(std::iter::empty())
 }
 
 /// The size of the records that a node has sent, and that are not applied yet.

@@ -5,6 +5,7 @@ use std::io;
 use bytes::Bytes;
 use hearthdb_io::codec;
 
+use crate::command::key::Key;
 use crate::state::record::PinnedRecord;
 use crate::value_log::ValueLog;
 use crate::value_log::replicas::ReplicaRequestV1;
@@ -26,7 +27,7 @@ impl Prefetch {
         let (mut records, mut key_bytes) = (records.take(RECORDS_MAX).peekable(), 0);
         records.peek().filter(|first| is_wanted(first))?;
         let wanted = records.filter(is_wanted).map_while(|record| {
-            let key = record.stored_key()?.clone();
+            let key = Key::from(record.key());
             key_bytes += key.len();
             (key_bytes <= KEY_BYTES_MAX).then(|| ((key, record.revision), record))
         });

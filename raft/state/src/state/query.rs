@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::command::key::Key;
 use crate::command::query::{ENTRY_OVERHEAD_BYTES, RangeQuery, SortKey};
 use crate::state::record::Record;
 
@@ -15,9 +14,9 @@ pub(crate) struct Selection<'a> {
     query: &'a RangeQuery,
     bytes_max: usize,
     /// The result if it is sorted by key, and therefore arrives in order.
-    in_order: Vec<(Key, Record)>,
+    in_order: Vec<Record>,
     /// The result otherwise.
-    entries: BTreeMap<Rank, (Key, Record)>,
+    entries: BTreeMap<Rank, Record>,
     bytes: usize,
     offered: u64,
     /// The lowest rank that did not fit.
@@ -54,7 +53,7 @@ impl<'a> Selection<'a> {
     }
 
     /// Considers the next key of the range.
-    pub fn offer(&mut self, key: &Key, record: &Record) {
+    pub fn offer(&mut self, record: &Record) {
         let query = self.query;
         let field = match query.sort_by {
             SortKey::Key => 0,
@@ -71,18 +70,18 @@ impl<'a> Selection<'a> {
             return;
         }
         let has_room = self.in_order.len() < query.limit && self.bytes < self.bytes_max.max(1);
-        self.bytes += entry_bytes(key, record, query.keys_only);
+        self.bytes += entry_bytes(record, query.keys_only);
         if query.sort_by == SortKey::Key {
             if has_room {
-                self.in_order.push((key.clone(), record.clone()));
+                self.in_order.push(record.clone());
             } else {
                 self.first_excluded = Some(rank);
             }
             return;
         }
-        self.entries.insert(rank, (key.clone(), record.clone()));
-        while let Some((&last, (key, record))) = self.entries.last_key_value() {
-            let preceding_bytes = self.bytes - entry_bytes(key, record, query.keys_only);
+        self.entries.insert(rank, record.clone());
+        while let Some((&last, record)) = self.entries.last_key_value() {
+            let preceding_bytes = self.bytes - entry_bytes(record, query.keys_only);
             if self.entries.len() <= query.limit && preceding_bytes < self.bytes_max.max(1) {
                 break;
             }
@@ -92,13 +91,13 @@ impl<'a> Selection<'a> {
     }
 
     /// Returns the entries in the order of the query.
-    pub(crate) fn into_entries(self) -> impl Iterator<Item = (Key, Record)> + use<> {
+    pub(crate) fn into_entries(self) -> impl Iterator<Item = Record> + use<> {
         self.in_order.into_iter().chain(self.entries.into_values())
     }
 }
 
 /// Returns the number of bytes that an entry counts towards the size of a result.
-pub(super) fn entry_bytes(key: &[u8], record: &Record, keys_only: bool) -> usize {
+pub(super) fn entry_bytes(record: &Record, keys_only: bool) -> usize {
     let value_bytes = if keys_only { 0 } else { record.value_bytes() };
-    ENTRY_OVERHEAD_BYTES + key.len() + value_bytes
+    ENTRY_OVERHEAD_BYTES + record.key().len() + value_bytes
 }

@@ -1,10 +1,10 @@
 //! The record stored under a key.
 
-use std::cell::{Cell, RefCell};
-use std::io;
+use std::cell::Cell;
 use std::num::NonZeroU64;
 use std::ops::Deref;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use bytes::{Buf, BufMut, Bytes};
 use hearthdb_io::storage_error::{corruption, with_message};
@@ -28,10 +28,6 @@ pub const INLINE_VALUE_BYTES_MAX: usize = 512;
 const TINY_VALUE_BYTES_MAX: usize = 64;
 /// The small values of this many keys take at most 20 MiB.
 const SMALL_STORE_KEYS_MAX: usize = 40_000;
-/// Size of a [`ValueRef`] in a record: the digest, the length and the address.
-pub(super) const VALUE_REF_BYTES: usize = 20;
-/// Size of the part of a [`ValueRef`] that is the same on every node.
-const VALUE_IDENTITY_BYTES: usize = 12;
 
 /// Returns the maximum size of a new value that a store with this number of `keys` keeps in memory.
 ///
@@ -41,50 +37,75 @@ pub fn inline_bytes_max(keys: usize) -> usize {
     if keys < SMALL_STORE_KEYS_MAX { INLINE_VALUE_BYTES_MAX } else { TINY_VALUE_BYTES_MAX }
 }
 
-/// A key's [`Metadata`], either its value or a reference to the value, and its [`terms`]. There may
-/// be millions of records, so each is a single allocation. Cheap to clone.
+/// A key with its [`terms`], its [`Metadata`], and either its value or a reference to the value.
+/// There may be millions of records, so each is a single allocation, and an entry of a tree is only
+/// a pointer to it. Cheap to clone.
 ///
-/// The slice has the form of the value, the offset of the value, the [`Packed`] fields, the value,
-/// and the terms. This layout exists only in memory.
-#[derive(Debug, Clone)]
+/// This layout exists only in memory. Numbers and lengths are LEB128.
+///
+/// | Part | Contents |
+/// |---|---|
+/// | Key | its length and its bytes |
+/// | Terms | their length and their frozen layout |
+/// | Form | one byte: the size of the numbers, plus `STORED` if the value is in the value log |
+/// | Numbers | see `Packed` |
+/// | Content type | its position in `COMMON_TYPES`, or their count plus its length, and its bytes |
+/// | Value | its bytes, or its digest, its length and its distance from the record's address |
+#[derive(Clone)]
 pub struct Record(ThinArc<RecordHeader, u8>);
 
-/// The fields of a record's [`Metadata`] that have a fixed size.
+/// The field of a [`Record`] that the trees read on every write, and that is therefore not packed.
 #[derive(Debug)]
 pub struct RecordHeader {
-    pub content_type: ContentType,
     pub revision: u64,
-    pub address: u64,
 }
 
-/// The other fields, in their order. They are mostly small, so each is stored as LEB128.
+/// The numbers of a record, in their order.
 #[derive(Clone, Copy)]
 enum Packed {
     Expiry,
     /// The distance from the created revision to the revision.
-    Age,
+    CreatedDistance,
+    Address,
     Version,
     SkipAddress,
 }
 
-/// The offset of the packed fields.
-const PACKED_START: usize = 2;
+/// The flag of a record's form that marks a [`ValueRef`].
+const STORED: u8 = 0x80;
+/// The content types that take one byte in a record.
+const COMMON_TYPES: [&str; 6] = [
+    "",
+    "application/json",
+    "application/octet-stream",
+    "application/x-www-form-urlencoded",
+    "text/plain",
+    "text/plain; charset=utf-8",
+];
+/// Size of the reference count, the slice's length and the [`RecordHeader`].
+const HEADER_BYTES: usize = size_of::<[usize; 2]>() + size_of::<RecordHeader>();
 
-/// The form of an inline value without terms.
-const INLINE: u8 = 0;
-/// The form of an inline value with terms. Its length precedes it.
-const INLINE_WITH_TERMS: u8 = 1;
-/// Size of that length.
-const VALUE_LENGTH_BYTES: usize = size_of::<u32>();
-/// The form of a [`ValueRef`]. A higher byte replaces the value's address
-/// with its distance from [`Metadata::address`], so that typical terms fit a smaller size class.
-const STORED: u8 = 2;
+/// Returns an upper bound on [`Record::allocation_bytes`], given the sizes of a record's parts.
+/// `value_bytes` is `None` if the value is not inline.
+pub(super) fn allocation_bytes_max(
+    key_bytes: usize,
+    terms_bytes: usize,
+    content_type: &str,
+    value_bytes: Option<usize>,
+) -> usize {
+    /// The three lengths, the form, an expiry, and four numbers below 2^49.
+    const PACKED_BYTES_MAX: usize = 3 * 3 + 1 + 10 + 4 * 7;
+    const REFERENCE_BYTES_MAX: usize = 8 + 4 + 7;
+    let type_bytes = if COMMON_TYPES.contains(&content_type) { 0 } else { content_type.len() };
+    let value_bytes = value_bytes.unwrap_or(REFERENCE_BYTES_MAX);
+    HEADER_BYTES + PACKED_BYTES_MAX + key_bytes + terms_bytes + type_bytes + value_bytes
+}
 
 /// The metadata of a value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Metadata {
     /// The value's media type, or empty if none was specified.
-    pub content_type: ContentType,
+    pub content_type: SmolStr,
     /// The revision that last wrote the key.
     pub revision: u64,
     /// The revision that created the key.
@@ -102,16 +123,9 @@ pub struct Metadata {
     pub(crate) skip_address: u64,
 }
 
-/// Size of the packed fields of a key that has a TTL and has been overwritten. A new key needs 4.
-const TYPICAL_PACKED_BYTES: usize = 15;
-/// Size of the reference count, the slice's length, and all that precedes the value.
-pub(super) const HEADER_BYTES: usize =
-    size_of::<[usize; 2]>() + size_of::<RecordHeader>() + PACKED_START + TYPICAL_PACKED_BYTES;
-const _: () = assert!(HEADER_BYTES + VALUE_REF_BYTES <= 80, "the next size class is 96");
-
 impl Metadata {
     pub fn new(
-        content_type: ContentType,
+        content_type: SmolStr,
         revision: u64,
         created_revision: u64,
         version: u64,
@@ -180,12 +194,46 @@ impl<'a> RecordV1<'a> {
         }
     }
 
-    pub(crate) fn to_record(self) -> Record {
-        self.to_indexed_record(&[])
+    pub(crate) fn to_record(self, key: &[u8]) -> Record {
+        self.to_indexed_record(key, &[])
     }
 
-    pub(crate) fn to_indexed_record(self, encoded_terms: &[u8]) -> Record {
-        Record::indexed(self.metadata(), self.value, encoded_terms)
+    pub(crate) fn to_indexed_record(self, key: &[u8], encoded_terms: &[u8]) -> Record {
+        thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
+        let mut slice = BUFFER.take();
+        for part in [key, encoded_terms] {
+            leb128::append(&mut slice, part.len() as u64);
+            slice.extend_from_slice(part);
+        }
+        let form_at = slice.len();
+        slice.push(0);
+        leb128::append(&mut slice, self.expires_at_ms.map_or(0, NonZeroU64::get));
+        leb128::append(&mut slice, self.revision.wrapping_sub(self.created_revision));
+        leb128::append(&mut slice, self.address);
+        leb128::append(&mut slice, self.version);
+        leb128::append(&mut slice, self.skip_address);
+        slice[form_at] = (slice.len() - form_at - 1).to_le_bytes()[0];
+        if let Some(position) = COMMON_TYPES.iter().position(|it| *it == self.content_type) {
+            leb128::append(&mut slice, position as u64);
+        } else {
+            leb128::append(&mut slice, (COMMON_TYPES.len() + self.content_type.len()) as u64);
+            slice.extend_from_slice(self.content_type.as_bytes());
+        }
+        match self.value {
+            ValueV1::Inline(bytes) => slice.extend_from_slice(bytes),
+            ValueV1::Stored(value) => {
+                slice[form_at] |= STORED;
+                slice.put_u64_le(value.digest);
+                leb128::append(&mut slice, value.bytes.into());
+                leb128::append(&mut slice, value.address.wrapping_sub(self.address));
+            }
+        }
+        let header = RecordHeader { revision: self.revision };
+        let record = Record(ThinArc::from_header_and_slice(header, &slice));
+        slice.clear();
+        slice.shrink_to(2 * INLINE_VALUE_BYTES_MAX);
+        BUFFER.set(slice);
+        record
     }
 
     fn metadata(&self) -> Metadata {
@@ -205,72 +253,95 @@ impl<'a> RecordV1<'a> {
 
 impl<'a> From<&'a Record> for RecordV1<'a> {
     fn from(record: &'a Record) -> Self {
-        let inline = || ValueV1::Inline(record.payload());
+        let (mut numbers, content_type, _) = record.body();
+        let mut next = || leb128::take(&mut numbers).unwrap_or_default();
         Self {
             revision: record.revision,
-            created_revision: record.created_revision(),
-            version: record.version(),
-            expires_at_ms: record.expiry(),
-            address: record.address,
-            skip_address: record.skip_address(),
-            content_type: &record.content_type,
-            value: record.stored_value().map_or_else(inline, ValueV1::Stored),
+            expires_at_ms: NonZeroU64::new(next()),
+            created_revision: record.revision.wrapping_sub(next()),
+            address: next(),
+            version: next(),
+            skip_address: next(),
+            content_type,
+            value: record.value(),
         }
     }
 }
 
-impl Record {
-    /// Creates a record without terms. An inline value is copied.
-    pub fn new(metadata: Metadata, value: ValueV1<'_>) -> Self {
-        Self::indexed(metadata, value, &[])
-    }
-
-    /// Creates a record with the encoded `terms`.
-    pub(crate) fn indexed(metadata: Metadata, value: ValueV1<'_>, terms: &[u8]) -> Self {
-        thread_local!(static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) });
-        let Metadata { content_type, revision, address, .. } = metadata;
-        let mut slice = BUFFER.take();
-        slice.extend_from_slice(&[INLINE, 0]);
-        leb128::append(&mut slice, metadata.expires_at_ms.map_or(0, NonZeroU64::get));
-        leb128::append(&mut slice, revision.wrapping_sub(metadata.created_revision));
-        leb128::append(&mut slice, metadata.version);
-        leb128::append(&mut slice, metadata.skip_address);
-        slice[1] = slice.len().to_le_bytes()[0];
-        match value {
-            ValueV1::Inline(bytes) => {
-                if !terms.is_empty() {
-                    slice[0] = INLINE_WITH_TERMS;
-                    slice.extend_from_slice(&bytes.len().to_le_bytes()[..VALUE_LENGTH_BYTES]);
-                }
-                slice.extend_from_slice(bytes);
-            }
-            ValueV1::Stored(value) => {
-                let distance = u8::try_from(value.address.wrapping_sub(address));
-                slice[0] = distance.unwrap_or(STORED).max(STORED);
-                slice.put_u64_le(value.digest);
-                slice.put_u32_le(value.bytes);
-                if slice[0] == STORED {
-                    slice.put_u64_le(value.address);
-                }
-            }
+/// Splits off a part that its length precedes.
+#[inline]
+fn split_part(mut bytes: &[u8]) -> (&[u8], &[u8]) {
+    match bytes {
+        [length @ ..0x80, rest @ ..] => rest.split_at(usize::from(*length)),
+        _ => {
+            let length = take_length(&mut bytes);
+            bytes.split_at(length)
         }
-        slice.extend_from_slice(terms);
-        let header = RecordHeader { content_type, revision, address };
-        let record = Self(ThinArc::from_header_and_slice(header, &slice));
-        slice.clear();
-        slice.shrink_to(2 * INLINE_VALUE_BYTES_MAX);
-        BUFFER.set(slice);
-        record
+    }
+}
+
+#[inline]
+fn take_length(bytes: &mut &[u8]) -> usize {
+    leb128::take(bytes).and_then(|length| length.try_into().ok()).unwrap_or_default()
+}
+
+// Lists in other crates call the accessors several times for each key, and builds have no LTO.
+impl Record {
+    /// Creates a record without terms. The key and an inline value are copied.
+    pub fn new(key: &[u8], metadata: &Metadata, value: ValueV1<'_>) -> Self {
+        RecordV1::new(metadata, value).to_record(key)
     }
 
-    // Lists in other crates call the accessors several times for each key, and builds have no LTO.
+    /// Returns the key.
+    #[inline]
+    pub fn key(&self) -> &[u8] {
+        split_part(&self.0.slice).0
+    }
+
+    /// Returns the frozen layout of the terms. A record that was read from the history has none.
+    #[inline]
+    pub fn encoded_terms(&self) -> &[u8] {
+        split_part(split_part(&self.0.slice).1).0
+    }
+
+    /// Returns the form and all that follows it.
+    #[inline]
+    fn tail(&self) -> &[u8] {
+        split_part(split_part(&self.0.slice).1).1
+    }
+
+    /// Returns the numbers, the content type, and the value or its reference.
+    #[inline]
+    fn body(&self) -> (&[u8], &str, &[u8]) {
+        let tail = self.tail();
+        let (numbers, mut rest) = tail[1..].split_at(usize::from(tail[0] & !STORED));
+        let code = take_length(&mut rest);
+        if let Some(content_type) = COMMON_TYPES.get(code) {
+            return (numbers, content_type, rest);
+        }
+        let (content_type, value) = rest.split_at(code - COMMON_TYPES.len());
+        (numbers, str::from_utf8(content_type).unwrap_or_default(), value)
+    }
+
     #[inline]
     fn packed(&self, field: Packed) -> u64 {
-        let mut rest = &self.0.slice[PACKED_START..];
+        let mut rest = &self.tail()[1..];
         for _ in 0..field as u8 {
             leb128::take(&mut rest);
         }
         leb128::take(&mut rest).unwrap_or_default()
+    }
+
+    /// Returns the value's media type, which may be empty.
+    #[inline]
+    pub fn content_type(&self) -> &str {
+        self.body().1
+    }
+
+    /// Returns [`Metadata::address`].
+    #[inline]
+    pub fn address(&self) -> u64 {
+        self.packed(Packed::Address)
     }
 
     /// Returns [`Metadata::expires_at_ms`], which is a time or a session.
@@ -282,7 +353,7 @@ impl Record {
     /// Returns the revision that created the key.
     #[inline]
     pub fn created_revision(&self) -> u64 {
-        self.revision.wrapping_sub(self.packed(Packed::Age))
+        self.revision.wrapping_sub(self.packed(Packed::CreatedDistance))
     }
 
     /// Returns the number of times the key was written since it was created.
@@ -306,36 +377,24 @@ impl Record {
         if self.encoded_terms() == encoded_terms {
             return self.clone();
         }
-        RecordV1::from(self).to_indexed_record(encoded_terms)
+        RecordV1::from(self).to_indexed_record(self.key(), encoded_terms)
     }
 
     #[inline]
     fn is_stored(&self) -> bool {
-        self.0.slice[0] >= STORED
-    }
-
-    /// Returns the value or its reference, and the encoded terms.
-    #[inline]
-    fn parts(&self) -> (&[u8], &[u8]) {
-        let slice = &self.0.slice;
-        let mut rest = &slice[usize::from(slice[1])..];
-        let payload_bytes = match slice[0] {
-            INLINE => rest.len(),
-            INLINE_WITH_TERMS => rest.get_u32_le() as usize,
-            STORED => VALUE_REF_BYTES,
-            _ => VALUE_IDENTITY_BYTES,
-        };
-        rest.split_at(payload_bytes)
+        self.tail()[0] & STORED != 0
     }
 
     #[inline]
-    fn payload(&self) -> &[u8] {
-        self.parts().0
-    }
-
-    /// Returns the frozen layout of the terms. A record that was read from the history has none.
-    pub fn encoded_terms(&self) -> &[u8] {
-        self.parts().1
+    fn value(&self) -> ValueV1<'_> {
+        let (_, _, mut value) = self.body();
+        if !self.is_stored() {
+            return ValueV1::Inline(value);
+        }
+        let digest = value.get_u64_le();
+        let bytes = leb128::take(&mut value).and_then(|it| it.try_into().ok()).unwrap_or_default();
+        let distance = leb128::take(&mut value).unwrap_or_default();
+        ValueV1::Stored(ValueRef { digest, bytes, address: self.address().wrapping_add(distance) })
     }
 
     /// Returns the terms in ascending order of ID.
@@ -353,9 +412,9 @@ impl Record {
         self.terms().filter(|it| it.0 != id).chain(term.map(|term| (id, term))).collect()
     }
 
-    /// Returns the position of the row `key` in index `id`, or `None` if it is not in that index.
-    pub fn position(&self, id: IndexId, key: &[u8]) -> Option<Key> {
-        Some(Key::concat(self.term(id)?, key))
+    /// Returns the position of the row in index `id`, or `None` if it is not in that index.
+    pub fn position(&self, id: IndexId) -> Option<Key> {
+        Some(Key::concat(self.term(id)?, self.key()))
     }
 
     /// Creates a record without history. A value above `inline_bytes_max` goes to `importer`.
@@ -375,19 +434,23 @@ impl Record {
         } else {
             ValueV1::Stored(importer.add(value)?)
         };
-        Ok(Self::new(metadata, value))
+        Ok(Self::new(key, &metadata, value))
     }
 
     /// Returns the length of the value.
     #[inline]
     pub fn value_bytes(&self) -> usize {
-        self.stored_value().map_or_else(|| self.payload().len(), |value| value.bytes as usize)
+        match self.value() {
+            ValueV1::Inline(value) => value.len(),
+            ValueV1::Stored(value) => value.bytes as usize,
+        }
     }
 
     /// Returns the value if it is in memory. Otherwise, use
     /// [`State::pin`](crate::state::contents::State::pin) and `RaftStore::read_value`.
+    #[inline]
     pub fn inline_value(&self) -> Option<&[u8]> {
-        (!self.is_stored()).then(|| self.payload())
+        (!self.is_stored()).then(|| self.body().2)
     }
 
     /// Returns whether the value is in the value log only because the store is large.
@@ -398,43 +461,62 @@ impl Record {
     /// Returns the reference to the value if the value is in the value log.
     #[inline]
     pub fn stored_value(&self) -> Option<ValueRef> {
-        let mut reference = self.is_stored().then(|| self.payload())?;
-        Some(ValueRef {
-            digest: reference.get_u64_le(),
-            bytes: reference.get_u32_le(),
-            address: match self.0.slice[0] {
-                STORED => reference.get_u64_le(),
-                distance => self.address.wrapping_add(distance.into()),
-            },
-        })
+        match self.value() {
+            ValueV1::Inline(_) => None,
+            ValueV1::Stored(value) => Some(value),
+        }
     }
 
     /// Computes the record's contribution to the state hash, without reading a stored value.
-    pub fn hash(&self, key: &[u8]) -> u64 {
+    pub fn hash(&self) -> u64 {
         match self.encoded_terms() {
-            [] => self.hash_without_terms(key),
-            terms => xxh3_64_with_seed(terms, self.hash_without_terms(key)),
+            [] => self.hash_without_terms(),
+            terms => xxh3_64_with_seed(terms, self.hash_without_terms()),
         }
     }
 
     /// Computes a hash that stays the same when the record is read from the history.
-    pub(crate) fn hash_without_terms(&self, key: &[u8]) -> u64 {
-        let seed = xxh3_64_with_seed(key, self.revision) ^ self.created_revision().rotate_left(32);
-        let mut hash = xxh3_64_with_seed(self.content_type.as_bytes(), seed);
-        hash = splitmix64(hash ^ self.version());
-        if let Some(expires_at_ms) = self.expiry() {
+    pub(crate) fn hash_without_terms(&self) -> u64 {
+        let fields = RecordV1::from(self);
+        let seed = xxh3_64_with_seed(self.key(), self.revision);
+        let seed = seed ^ fields.created_revision.rotate_left(32);
+        let mut hash = xxh3_64_with_seed(fields.content_type.as_bytes(), seed);
+        hash = splitmix64(hash ^ fields.version);
+        if let Some(expires_at_ms) = fields.expires_at_ms {
             hash = splitmix64(hash ^ expires_at_ms.get());
         }
-        if self.is_stored() {
-            xxh3_64_with_seed(&self.payload()[..VALUE_IDENTITY_BYTES], !hash)
-        } else {
-            xxh3_64_with_seed(self.payload(), hash)
+        match fields.value {
+            ValueV1::Inline(value) => xxh3_64_with_seed(value, hash),
+            ValueV1::Stored(ValueRef { digest, bytes, .. }) => {
+                // The address differs between nodes.
+                let mut identity = [0; 12];
+                identity[..8].copy_from_slice(&digest.to_le_bytes());
+                identity[8..].copy_from_slice(&bytes.to_le_bytes());
+                xxh3_64_with_seed(&identity, !hash)
+            }
         }
+    }
+
+    /// Returns the size of the record's allocation, before the allocator rounds it up.
+    pub(super) fn allocation_bytes(&self) -> usize {
+        HEADER_BYTES + self.0.slice.len()
+    }
+
+    /// Returns whether both records share their allocation. Reads neither.
+    pub fn is_same(&self, other: &Self) -> bool {
+        self.0.heap_ptr() == other.0.heap_ptr()
     }
 
     /// Returns the reference count.
     pub fn ref_count(&self) -> usize {
         ThinArc::strong_count(&self.0)
+    }
+}
+
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (key, fields) = (Key::from(self.key()), RecordV1::from(self));
+        f.debug_tuple("Record").field(&key).field(&fields).field(&self.encoded_terms()).finish()
     }
 }
 
@@ -449,7 +531,9 @@ impl PartialEq for Record {
             }
             fields
         };
-        replicated(self) == replicated(other) && self.encoded_terms() == other.encoded_terms()
+        self.key() == other.key()
+            && replicated(self) == replicated(other)
+            && self.encoded_terms() == other.encoded_terms()
     }
 }
 
@@ -468,40 +552,21 @@ impl Deref for Record {
 #[derive(Debug, Clone)]
 pub struct PinnedRecord {
     record: Record,
-    /// `None` if the value is inline.
-    location: Option<ValueLocation>,
-}
-
-/// The places in which a stored value can be found.
-#[derive(Debug, Clone)]
-struct ValueLocation {
-    /// Identifies the value to other members.
-    key: Key,
-    /// `None` if the record came from another member.
+    /// `None` if the value is inline, or if the record came from another member.
     segment: Option<Arc<Segment>>,
 }
 
 impl PinnedRecord {
-    /// Pins a record of `key` that is current in `log` or was replaced after its compacted
-    /// revision.
-    pub fn new(key: &Key, record: Record, log: &ValueLog) -> Self {
-        let location = record.stored_value().map(|value| {
-            let segment = log.segment_at(value.address);
-            let segment = segment.filter(|_| value.address < log.end()).cloned();
-            let key = key.clone();
-            ValueLocation { key, segment }
-        });
-        Self { record, location }
-    }
-
-    /// Returns the key if the value is stored.
-    pub fn stored_key(&self) -> Option<&Key> {
-        self.location.as_ref().map(|location| &location.key)
+    /// Pins a record that is current in `log` or was replaced after its compacted revision.
+    pub fn new(record: Record, log: &ValueLog) -> Self {
+        let value = record.stored_value().filter(|value| value.address < log.end());
+        let segment = value.and_then(|value| log.segment_at(value.address)).cloned();
+        Self { record, segment }
     }
 
     /// Returns the segment with the value, if this node has one.
     pub fn segment(&self) -> Option<&Segment> {
-        self.location.as_ref()?.segment.as_deref()
+        self.segment.as_deref()
     }
 
     /// Returns the value if it is inline, cached or not yet written to disk.
@@ -547,7 +612,7 @@ impl PinnedRecord {
     pub fn replica_request(&self) -> Option<ReplicaRequestV1> {
         let ValueRef { bytes, digest, .. } = self.stored_value()?;
         Some(ReplicaRequestV1::Value {
-            key: self.stored_key()?.clone(),
+            key: self.key().into(),
             revision: self.revision,
             bytes,
             digest,
@@ -563,8 +628,7 @@ impl PinnedRecord {
 
     /// Returns an error that names the key.
     pub(crate) fn unreadable(&self, cause: &io::Error) -> io::Error {
-        let key = self.stored_key().map(Key::to_string_lossy);
-        let key = key.unwrap_or_default();
+        let key = String::from_utf8_lossy(self.key());
         with_message(cause, format!("cannot read the value of {key:?}: {cause}"))
     }
 
@@ -572,10 +636,10 @@ impl PinnedRecord {
         &self,
         read: impl FnOnce(&Segment, ValueRef) -> io::Result<Bytes>,
     ) -> io::Result<Bytes> {
-        match (self.stored_value(), self.segment()) {
-            (None, _) => Ok(Bytes::copy_from_slice(self.payload())),
-            (Some(value), Some(segment)) => read(segment, value),
-            (Some(ValueRef { address, .. }), None) => {
+        match (self.value(), self.segment()) {
+            (ValueV1::Inline(value), _) => Ok(Bytes::copy_from_slice(value)),
+            (ValueV1::Stored(value), Some(segment)) => read(segment, value),
+            (ValueV1::Stored(ValueRef { address, .. }), None) => {
                 Err(corruption(format!("no value file covers address {address}")))
             }
         }
@@ -598,51 +662,42 @@ impl Deref for PinnedRecord {
     }
 }
 
-/// A media type, which may be empty. Cheap to clone.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ContentType(Option<triomphe::Arc<SmolStr>>);
-
-/// Shares the allocation of the previous call if it can, because most keys have the same type.
-impl From<&str> for ContentType {
-    fn from(text: &str) -> Self {
-        thread_local!(static LAST: RefCell<ContentType> = RefCell::default());
-        if text.is_empty() {
-            return Self(None);
-        }
-        LAST.with_borrow_mut(|last| {
-            if **last != *text {
-                *last = Self(Some(triomphe::Arc::new(text.into())));
-            }
-            last.clone()
-        })
-    }
-}
-
-impl Deref for ContentType {
-    type Target = str;
-
-    fn deref(&self) -> &str {
-        self.0.as_ref().map_or("", |text| text)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn record_keeps_every_field_at_any_size() {
+    fn record_keeps_every_number_at_any_size() {
         let numbers = [0, 1, 2, 3, 127, 128, 255, 256, 1 << 52, u64::MAX];
         for (a, b) in numbers.into_iter().flat_map(|a| numbers.map(|b| (a, b))) {
             let mut metadata = Metadata::new("t".into(), a, b, !a, NonZeroU64::new(b));
             (metadata.address, metadata.skip_address) = (a, !b);
             for value in [ValueV1::Inline(b"value"), ValueV1::Stored(ValueRef::new(b, b"value"))] {
-                for terms in [&b""[..], b"terms"] {
-                    let record = Record::indexed(metadata.clone(), value, terms);
-                    assert_eq!(RecordV1::from(&record), RecordV1::new(&metadata, value));
-                    assert_eq!(record.encoded_terms(), terms);
-                }
+                let record = Record::new(b"key", &metadata, value);
+                assert_eq!(RecordV1::from(&record), RecordV1::new(&metadata, value));
+                assert_eq!((record.address(), record.skip_address()), (a, !b));
+                assert_eq!((record.created_revision(), record.version()), (b, !a));
             }
+        }
+    }
+
+    #[test]
+    fn record_keeps_its_parts_at_any_length() {
+        let texts = [0, 1, 121, 122, 127, 128, 16_384].map(|length| "x".repeat(length));
+        let types = texts.iter().map(String::as_str).chain(COMMON_TYPES);
+        for (content_type, text) in types.flat_map(|it| texts.iter().map(move |text| (it, text))) {
+            let large = (1 << 49) - 1;
+            let mut metadata =
+                Metadata::new(content_type.into(), large, 0, large, Some(NonZeroU64::MAX));
+            (metadata.address, metadata.skip_address) = (large, large);
+            let bytes = text.as_bytes();
+            let fields = RecordV1::new(&metadata, ValueV1::Inline(bytes));
+            let record = fields.to_indexed_record(bytes, bytes);
+            assert_eq!(RecordV1::from(&record), fields);
+            assert_eq!([record.key(), record.encoded_terms()], [bytes; 2]);
+            let length = bytes.len();
+            let bound = allocation_bytes_max(length, length, content_type, Some(length));
+            assert!(record.allocation_bytes() <= bound);
         }
     }
 }

@@ -23,36 +23,32 @@ impl State {
 
     /// Returns the record of `key`, in a form whose value can be read after this view is dropped.
     pub fn pin(&self, key: impl AsRef<[u8]>) -> Option<PinnedRecord> {
-        let (key, record) = self.keys.get_key_value(key.as_ref())?;
-        Some(self.pin_record(key, record))
+        self.get(key).map(|record| self.pin_record(record))
     }
 
     /// Like [`State::pin`], for a record that comes from this view.
-    pub fn pin_record(&self, key: &Key, record: &Record) -> PinnedRecord {
-        PinnedRecord::new(key, record.clone(), &self.history.log)
+    pub fn pin_record(&self, record: &Record) -> PinnedRecord {
+        PinnedRecord::new(record.clone(), &self.history.log)
     }
 
     /// Returns a function that appends the value of a key in this view to a buffer. It blocks on
     /// I/O, leaves the cache alone, and fails only if no member can read the value.
-    pub fn value_reader(&self) -> impl FnMut(&Key, &Record, &mut Vec<u8>) -> io::Result<()> {
+    pub fn value_reader(&self) -> impl FnMut(&Record, &mut Vec<u8>) -> io::Result<()> {
         let mut file = OpenFile::default();
-        move |key, record, out| {
+        move |record, out| {
             let Some(value) = record.stored_value() else {
                 out.extend_from_slice(record.inline_value().unwrap_or_default());
                 return Ok(());
             };
-            let pinned = self.pin_record(key, record);
+            let pinned = self.pin_record(record);
             out.extend_from_slice(&match pinned
                 .segment()
                 .map(|it| it.read_value_uncached(value, &mut file))
             {
                 Some(Ok(bytes)) => bytes,
                 _ => {
-                    let next = self.range(&KeyRange { start: key.clone(), end: None });
-                    Prefetch::run(
-                        &self.history.log,
-                        next.map(|(key, it)| self.pin_record(key, it)),
-                    );
+                    let next = self.range(&KeyRange { start: record.key().into(), end: None });
+                    Prefetch::run(&self.history.log, next.map(|it| self.pin_record(it)));
                     pinned.read_or_fetch(&self.history.log)?
                 }
             });
@@ -77,25 +73,25 @@ impl State {
 
     /// Returns the current values that are in the value log.
     pub fn stored_values(&self) -> impl Iterator<Item = ValueRef> {
-        self.keys.iter().filter_map(|(_, record)| record.stored_value())
+        self.keys.iter().filter_map(Record::stored_value)
     }
 
-    /// Returns the keys in `range`, including internal ones, in byte order.
+    /// Returns the records in `range`, including internal ones, in byte order.
     pub fn range<'a>(
         &'a self,
         range: &KeyRange,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = &'a Record> + use<'a> {
         self.keys.range(range)
     }
 
-    /// Returns the keys in `range`, without the internal ones, in byte order.
+    /// Returns the records in `range`, without the internal ones, in byte order.
     pub fn client_keys<'a>(
         &'a self,
         range: &KeyRange,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a> {
+    ) -> impl DoubleEndedIterator<Item = &'a Record> + use<'a> {
         // A lookup is several times faster than a scan.
         let (single, parts) = if range.is_single() && !range.start.is_internal() {
-            (self.keys.get_key_value(&range.start), None)
+            (self.keys.get(&range.start), None)
         } else {
             (None, Some(range.without_internal_keys()))
         };
@@ -103,11 +99,11 @@ impl State {
         single.into_iter().chain(parts.flat_map(|part| self.range(&part)))
     }
 
-    /// Returns the keys that begin with `prefix`, in byte order.
+    /// Returns the records whose keys begin with `prefix`, in byte order.
     pub fn scan_prefix<'a, P: AsRef<[u8]>>(
         &'a self,
         prefix: P,
-    ) -> impl DoubleEndedIterator<Item = (&'a Key, &'a Record)> + use<'a, P> {
+    ) -> impl DoubleEndedIterator<Item = &'a Record> + use<'a, P> {
         self.range(&KeyRange::prefix(prefix))
     }
 
@@ -153,12 +149,12 @@ impl State {
         let records = ranges.iter().flat_map(|range| self.client_keys(range));
         records
             .take(PREFIX_KEYS_MAX)
-            .filter(|(_, record)| record.stored_value().is_some())
-            .take_while(|(_, record)| {
+            .filter(|record| record.stored_value().is_some())
+            .take_while(|record| {
                 bytes += record.value_bytes();
                 bytes <= DECIDING_BYTES_MAX
             })
-            .map(|(key, record)| self.pin_record(key, record))
+            .map(|record| self.pin_record(record))
             .collect()
     }
 }

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::io;
 
 use bytes::Bytes;
+use smol_str::SmolStr;
 
 use crate::command::key::{Key, KeyRange};
 use crate::command::level::LEVEL_8;
@@ -146,8 +147,8 @@ impl State {
                 Some(record) => {
                     budget.return_bytes(record.value_bytes())?;
                     Some(TxnValue {
-                        value: self.return_value(changes, key, Some(record), budget)?,
-                        content_type: record.content_type.to_string(),
+                        value: self.return_value(changes, Some(record), budget)?,
+                        content_type: record.content_type().to_string(),
                         revision: record.revision,
                         created_revision: record.created_revision(),
                         expires_in_ms: record.expires_in_ms(self.clock_ms),
@@ -160,8 +161,7 @@ impl State {
             }
             TxnOp::Set { key, value, session, return_previous } => {
                 let previous = return_previous.then(|| self.get(key)).flatten();
-                let previous =
-                    previous.map(|old| self.read_entry(changes, key, old, false, budget));
+                let previous = previous.map(|old| self.read_entry(changes, old, false, budget));
                 let previous = previous.transpose()?;
                 self.set(changes, key, value.as_ref(), *session, budget)?;
                 TxnResult::Set { previous }
@@ -193,10 +193,10 @@ impl State {
         let may_be_lost = value.is_none() && changes.reads.trusts_digests;
         let kept_terms = if may_be_lost { Some(old()?.terms().collect()) } else { None };
         let (value, content_type) = match value {
-            Some(value) => (value.clone(), "".into()),
+            Some(value) => (value.clone(), SmolStr::default()),
             None => {
                 let old = old()?;
-                (self.read_value(changes, key, old, budget)?, old.content_type.clone())
+                (self.read_value(changes, old, budget)?, old.content_type().into())
             }
         };
         match session {
@@ -220,20 +220,20 @@ impl State {
         return_previous: bool,
         budget: &mut TxnBudget,
     ) -> Result<TxnResult, Failure> {
-        let (mut keys, mut previous) = (Vec::new(), Vec::new());
+        let (mut records, mut previous) = (Vec::new(), Vec::new());
         let is_count_limited = self.feature_level() < LEVEL_8;
-        for (key, record) in self.client_keys(range) {
+        for record in self.client_keys(range) {
             if is_count_limited {
                 budget.visit_key()?;
             }
-            budget.delete_key(key.len(), keys.len())?;
-            keys.push(key.clone());
+            budget.delete_key(record.key().len(), records.len())?;
+            records.push(record.clone());
             if return_previous {
-                previous.push(self.read_entry(changes, key, record, false, budget)?);
+                previous.push(self.read_entry(changes, record, false, budget)?);
             }
         }
-        self.delete_all(changes, &keys);
-        let keys = keys.len() as u64;
+        self.delete_all(changes, &records);
+        let keys = records.len() as u64;
         Ok(TxnResult::RangeDeleted { keys, previous })
     }
 
@@ -246,19 +246,19 @@ impl State {
         // A selection that is cut off by its size exceeds the budget, so it is never returned.
         let mut selection = Selection::new(query, budget.excessive_result_bytes());
         let (mut keys, mut count) = (self.client_keys(&query.range), 0);
-        while let Some((key, record)) =
+        while let Some(record) =
             if selection.is_descending() { keys.next_back() } else { keys.next() }
         {
             budget.visit_key()?;
             count += 1;
             if !selection.is_complete() {
-                selection.offer(key, record);
+                selection.offer(record);
             }
         }
         let has_more = selection.has_more();
         let entries = selection
             .into_entries()
-            .map(|(key, record)| self.read_entry(changes, &key, &record, query.keys_only, budget))
+            .map(|record| self.read_entry(changes, &record, query.keys_only, budget))
             .collect::<Result<_, _>>()?;
         Ok(RangeResult { entries, has_more, count })
     }
@@ -266,15 +266,14 @@ impl State {
     fn read_entry(
         &self,
         changes: &mut Changes,
-        key: &Key,
         record: &Record,
         keys_only: bool,
         budget: &mut TxnBudget,
     ) -> Result<KeyValue, Failure> {
-        budget.return_bytes(entry_bytes(key, record, keys_only))?;
+        budget.return_bytes(entry_bytes(record, keys_only))?;
         Ok(KeyValue {
-            key: key.clone(),
-            value: self.return_value(changes, key, (!keys_only).then_some(record), budget)?,
+            key: record.key().into(),
+            value: self.return_value(changes, (!keys_only).then_some(record), budget)?,
             revision: record.revision,
             created_revision: record.created_revision(),
             version: record.version(),
@@ -287,7 +286,6 @@ impl State {
     fn return_value(
         &self,
         changes: &mut Changes,
-        key: &Key,
         record: Option<&Record>,
         budget: &mut TxnBudget,
     ) -> Result<Bytes, Failure> {
@@ -297,37 +295,31 @@ impl State {
         };
         if changes.reads.defers() {
             let deferred = record.filter(is_in_log);
-            let pinned = deferred.map(|record| self.pin_record(key, record));
+            let pinned = deferred.map(|record| self.pin_record(record));
             changes.reads.returned.push(pinned);
             if let Some(record) = deferred {
                 budget.read_stored_bytes(record.value_bytes())?;
                 return Ok(Bytes::new());
             }
         }
-        record.map_or(Ok(Bytes::new()), |record| self.read_value(changes, key, record, budget))
+        record.map_or(Ok(Bytes::new()), |record| self.read_value(changes, record, budget))
     }
 
     /// Returns the value of `record`, and counts it towards `budget`.
     fn read_value(
         &self,
         changes: &Changes,
-        key: &Key,
         record: &Record,
         budget: &mut TxnBudget,
     ) -> Result<Bytes, Failure> {
         if record.stored_value().is_some() {
             budget.read_stored_bytes(record.value_bytes())?;
         }
-        self.value_of(changes, key, record)
+        self.value_of(changes, record)
     }
 
     /// Returns the value of `record`, which the transaction itself may have written.
-    pub(super) fn value_of(
-        &self,
-        changes: &Changes,
-        key: &Key,
-        record: &Record,
-    ) -> Result<Bytes, Failure> {
+    pub(super) fn value_of(&self, changes: &Changes, record: &Record) -> Result<Bytes, Failure> {
         let log = &self.history.log;
         if let Some(stored) = record.stored_value() {
             if let Some(value) = changes.pending_value(log, stored) {
@@ -337,7 +329,7 @@ impl State {
                 return Ok(value.clone());
             }
         }
-        let record = self.pin_record(key, record);
+        let record = self.pin_record(record);
         let read = record.read_blocking();
         match changes.reads.mode {
             ReadMode::Replicated => read.or_else(|_| record.read_or_fetch(log)),
@@ -369,7 +361,7 @@ impl State {
         }
         let expiry = self.expiry_after(options.ttl_ms);
         self.upsert(changes, key.clone(), sum.to_string().as_bytes(), |old| match old {
-            Some(old) => (old.content_type.clone(), old.expiry()),
+            Some(old) => (old.content_type().into(), old.expiry()),
             None => (COUNTER_CONTENT_TYPE.into(), expiry),
         });
         Ok(sum)

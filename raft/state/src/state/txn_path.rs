@@ -1,7 +1,7 @@
 //! Evaluates the conditions of a transaction. All of them, including those of nested transactions,
 //! see the state before the transaction, so its path is known before anything changes.
 
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::KeyRange;
 use crate::command::op::{Condition, PREFIX_KEYS_MAX, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, Operand, Operator};
 use crate::command::reply::{TxnReply, TxnResult};
@@ -99,7 +99,7 @@ impl State {
             }
             Predicate::Value(value) => match self.get(key) {
                 Some(record) => {
-                    self.compare_value(changes, (key, record), Operator::Equal, value, budget)?
+                    self.compare_value(changes, record, Operator::Equal, value, budget)?
                 }
                 None => false,
             },
@@ -115,9 +115,9 @@ impl State {
             }
             Predicate::Compare(comparison) => {
                 let mut is_empty = true;
-                for entry in self.client_keys(&condition.range()) {
+                for record in self.client_keys(&condition.range()) {
                     budget.visit_key()?;
-                    if !self.compare(changes, Some(entry), comparison, budget)? {
+                    if !self.compare(changes, Some(record), comparison, budget)? {
                         return Ok(false);
                     }
                     is_empty = false;
@@ -130,11 +130,11 @@ impl State {
     fn compare(
         &self,
         changes: &Changes,
-        entry: Option<(&Key, &Record)>,
+        record: Option<&Record>,
         comparison: &Comparison,
         budget: &mut TxnBudget,
     ) -> Result<bool, Failure> {
-        let (operator, record) = (comparison.operator, entry.map(|(_, record)| record));
+        let operator = comparison.operator;
         let (field, operand) = match &comparison.operand {
             Operand::Version(operand) => (record.map(|record| record.version()), operand),
             Operand::CreatedRevision(operand) => {
@@ -143,8 +143,8 @@ impl State {
             Operand::Revision(operand) => (record.map(|record| record.revision), operand),
             Operand::Session(operand) => (record.and_then(|record| record.session()), operand),
             Operand::Value(operand) => {
-                let compare = |entry| self.compare_value(changes, entry, operator, operand, budget);
-                return entry.map_or(Ok(false), compare);
+                let compare = |it| self.compare_value(changes, it, operator, operand, budget);
+                return record.map_or(Ok(false), compare);
             }
         };
         Ok(operator.accepts(field.unwrap_or(0).cast_signed().cmp(operand)))
@@ -153,7 +153,7 @@ impl State {
     fn compare_value(
         &self,
         changes: &Changes,
-        (key, record): (&Key, &Record),
+        record: &Record,
         operator: Operator,
         operand: &[u8],
         budget: &mut TxnBudget,
@@ -171,7 +171,7 @@ impl State {
         if !needs_order && (!matches || changes.reads.trusts_digests) {
             return Ok(matches == (operator == Operator::Equal));
         }
-        let value = self.value_of(changes, key, record)?;
+        let value = self.value_of(changes, record)?;
         Ok(operator.accepts(value[..].cmp(operand)))
     }
 }

@@ -6,76 +6,110 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearthdb_io::threads::throttle::{Activity, Throttle, ThrottleControl};
+use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::mvcc::values::read_stored_values;
 use hearthdb_state::snapshot::items::{
-    self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, StreamKind,
+    self, ItemKindV1, ItemReader, ItemSink, ItemV2, ItemWriter, MetaV3, Position, StreamKind,
 };
 use hearthdb_state::snapshot::restore::StateBuilder;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
-use hearthdb_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, PinnedRecord, Record};
+use hearthdb_state::state::record::{INLINE_VALUE_BYTES_MAX, Metadata, Record};
+
+use crate::held_views::HeldView;
 
 /// Size of the chunks in which items are written. Throttling applies after each chunk.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// Writes `state` to `out`, throttled to a 50 % duty cycle while there is `activity`.
+/// Encodes into memory, so that no view is kept while the output blocks.
+type Encoder = ItemWriter<Vec<u8>>;
+
+/// Writes `view` to `out`, throttled to a 50 % duty cycle while there is `activity`. Drops the keys from
+/// the view as it goes.
 ///
 /// # Errors
-/// Returns any error from `out`, and fails if a value cannot be read or is corrupt.
-pub(super) fn write(state: &State, activity: &Activity, out: &mut impl Write) -> io::Result<()> {
+/// Returns any error from `out`, and fails if a value cannot be read or is corrupt, or if the view is
+/// taken away.
+pub(super) fn write(view: &HeldView, activity: &Activity, out: &mut impl Write) -> io::Result<()> {
     let throttle_control = ThrottleControl::default();
-    let buffered = io::BufWriter::with_capacity(
-        CHUNK_BYTES,
-        ThrottledWriter {
-            out,
-            throttle: Throttle::new(&throttle_control),
-            is_busy: activity.observer(),
-        },
-    );
-    let mut writer = ItemWriter::new(buffered, StreamKind::Backup)?;
-    writer.put(&ItemV2::meta(&State {
-        membership: Arc::default(),
-        history: History::default(),
-        ..state.clone()
-    }))?;
-    let (mut read_value, mut value) = (state.value_reader(), Vec::new());
-    let mut keys = state.keys.iter();
-    let batches = std::iter::from_fn(|| {
-        let (mut batch, mut pinned, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while bytes < CHUNK_BYTES
-            && let Some((key, record)) = keys.next()
-        {
-            bytes += size_of::<PinnedRecord>() + record.value_bytes();
-            batch.push((key, record));
-            pinned.push(state.pin_record(key, record));
+    let mut throttle = Throttle::new(&throttle_control);
+    let mut is_busy = activity.observer();
+    let mut write_chunk = |encoder: &mut Encoder| {
+        out.write_all(encoder.get_mut())?;
+        encoder.get_mut().clear();
+        if is_busy(Instant::now()) {
+            throttle.pause();
         }
-        (bytes > 0).then(|| batch.into_iter().zip(read_stored_values(&pinned)))
-    });
-    for ((key, record), stored) in batches.flatten() {
+        io::Result::Ok(())
+    };
+    let mut encoder = ItemWriter::new(Vec::new(), StreamKind::Backup)?;
+    let (membership, history) = (Arc::default(), History::default());
+    encoder.put(&ItemV2::meta(&State { membership, history, ..view.get()? }))?;
+
+    let mut next_key = Some(Key::default());
+    while let Some(start) = next_key {
+        view.update(|state| state.keys.release_before(&start));
+        next_key = encode_keys(&view.get()?, start, &mut encoder)?;
+        write_chunk(&mut encoder)?;
+    }
+    let mut next_position = Some((ItemKindV1::Ages, Key::default()));
+    while let Some((kind, name)) = next_position {
+        next_position = encode_other_items(&view.get()?, (kind, &name), &mut encoder)?;
+        write_chunk(&mut encoder)?;
+    }
+    out.write_all(&encoder.finish()?)?;
+    out.flush()
+}
+
+/// Encodes a chunk of the keys from `start` on, and returns the next key.
+fn encode_keys(state: &State, start: Key, encoder: &mut Encoder) -> io::Result<Option<Key>> {
+    let mut rest = state.range(&KeyRange { start, end: None });
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    while bytes < CHUNK_BYTES
+        && let Some(record) = rest.next()
+    {
+        bytes += size_of::<ItemV2<'_>>() + record.key().len() + record.value_bytes();
+        records.push(state.pin_record(record));
+    }
+    let (mut read_value, mut value) = (state.value_reader(), Vec::new());
+    for (record, stored) in records.iter().zip(read_stored_values(&records)) {
         value.clear();
         if stored.is_none() {
-            read_value(key, record, &mut value)?;
+            read_value(record, &mut value)?;
         }
         if record.is_small_but_stored() {
-            writer.put(&ItemV2::StoredValue)?;
+            encoder.put(&ItemV2::StoredValue)?;
         }
         if !record.encoded_terms().is_empty() {
-            writer.put(&ItemV2::Terms(record.encoded_terms()))?;
+            encoder.put(&ItemV2::Terms(record.encoded_terms()))?;
         }
-        writer.put(&ItemV2::KeyWithValue {
-            key,
+        encoder.put(&ItemV2::KeyWithValue {
+            key: record.key(),
             revision: record.revision,
             created_revision: record.created_revision(),
             version: record.version(),
             expires_at_ms: record.expiry(),
-            content_type: &record.content_type,
+            content_type: record.content_type(),
             value: stored.as_deref().unwrap_or(&value),
         })?;
     }
-    for entry in items::entries(state, (ItemKindV1::Ages, b"".as_slice())) {
-        entry.write_to(&mut writer)?;
+    Ok(rest.next().map(|record| record.key().into()))
+}
+
+/// Encodes a chunk of the age lists and cached responses from `start` on, and returns the next position.
+fn encode_other_items(
+    state: &State,
+    start: Position<'_>,
+    encoder: &mut Encoder,
+) -> io::Result<Option<(ItemKindV1, Key)>> {
+    for entry in items::entries(state, start) {
+        if encoder.get_mut().len() >= CHUNK_BYTES {
+            let (kind, name) = entry.position();
+            return Ok(Some((kind, name.into())));
+        }
+        entry.write_to(encoder)?;
     }
-    writer.finish()?.flush()
+    Ok(None)
 }
 
 /// Passes each item of a body to `visit`, holding one in memory at a time. Returns the metadata.
@@ -124,7 +158,7 @@ pub(super) fn read_state(
                 let metadata =
                     Metadata::new(content_type, revision, created_revision, version, expires_at_ms);
                 let record = import(key, metadata, value, inline_bytes_max)?;
-                builder.add_key(key, record.with_terms(&terms));
+                builder.add_key(record.with_terms(&terms));
                 inline_bytes_max = INLINE_VALUE_BYTES_MAX;
                 terms.clear();
             }
@@ -133,25 +167,4 @@ pub(super) fn read_state(
         Ok(())
     })?;
     builder.finish(&meta, History::default())
-}
-
-/// A writer that applies throttling after each write, unless the node is idle.
-struct ThrottledWriter<'a, W, F> {
-    out: &'a mut W,
-    throttle: Throttle<'a>,
-    is_busy: F,
-}
-
-impl<W: Write, F: FnMut(Instant) -> bool> Write for ThrottledWriter<'_, W, F> {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let written = self.out.write(bytes)?;
-        if (self.is_busy)(Instant::now()) {
-            self.throttle.pause();
-        }
-        Ok(written)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        self.out.flush()
-    }
 }

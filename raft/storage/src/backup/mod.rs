@@ -3,7 +3,8 @@
 //! **Design.** A backup takes a view of the state, which copies nothing, and writes it item by item
 //! on a low-priority thread, which is throttled to a 50 % duty cycle while the node serves
 //! requests. Large values are read from their files, bypassing the cache. It needs extra memory and
-//! disk space only for data that is overwritten in the meantime, and it blocks no request.
+//! disk space only for data that is overwritten before it is written, and it blocks no request. It
+//! fails if that memory is [too much](crate::held_views).
 //!
 //! **Layout.** The items of the state (see `contents`), in the framing of [`hearthdb_model::backup`].
 //!
@@ -30,8 +31,10 @@ use hearthdb_model::backup::{
     BackupHeader, CHECKSUM_LINE_BYTES, FORMAT_LATEST, MAGIC, NEWER_BACKUP_ADVICE, checksum_line,
     format_for_level,
 };
+use hearthdb_state::command::key::Key;
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::state::contents::{State, View};
+use hearthdb_state::state::index_trees::IndexTrees;
 use hearthdb_state::state::indexes::INDEX_PREFIX;
 use hearthdb_state::state::record::Record;
 use hearthdb_state::types::id_codec::LogIdV1;
@@ -39,6 +42,7 @@ use hearthdb_state::value_log::builder::ValueImporter;
 use xxhash_rust::xxh3::Xxh3;
 
 use crate::disk::files::sync_directory;
+use crate::held_views::{HeldView, HeldViews};
 
 /// Maximum length of each of the first two lines.
 const LINE_BYTES_MAX: u64 = 4096;
@@ -127,7 +131,7 @@ pub enum BackupError {
 pub struct Backup {
     /// Metadata of the backup.
     pub header: BackupHeader,
-    view: View,
+    view: HeldView,
     activity: Arc<Activity>,
     omits_damaged: bool,
 }
@@ -141,6 +145,7 @@ impl Backup {
         node: &str,
         clock_ms: u64,
         activity: Arc<Activity>,
+        held_views: &HeldViews,
     ) -> Self {
         let header = BackupHeader {
             hearth: env!("CARGO_PKG_VERSION").to_owned(),
@@ -161,7 +166,10 @@ impl Backup {
             omitted_keys: 0,
             omitted: Vec::new(),
         };
-        Self { header, view, activity, omits_damaged: false }
+        let mut view = Arc::unwrap_or_clone(view);
+        view.index_trees = IndexTrees::default();
+        view.history.deletions.clear();
+        Self { header, view: held_views.hold(view), activity, omits_damaged: false }
     }
 
     /// Makes [`Backup::write`] leave out the keys whose values no member can read, instead of
@@ -172,37 +180,37 @@ impl Backup {
         Self { omits_damaged, ..self }
     }
 
-    /// Returns the header and the state without the keys whose values are unreadable. Meanwhile
+    /// Drops the keys whose values are unreadable, and returns the header for the rest. Meanwhile
     /// writes spaces, which may precede the header, so that a download does not time out.
-    fn without_damaged_keys(&self, out: &mut impl Write) -> io::Result<(BackupHeader, State)> {
+    fn omit_damaged_keys(&self, out: &mut impl Write) -> io::Result<BackupHeader> {
         let (mut damaged, mut spaces, started) = (Vec::new(), 0, Instant::now());
-        for (key, record) in self.view.keys.iter() {
-            let record = self.view.pin_record(key, record);
-            if let Err(error) = record.read_or_fetch(&self.view.history.log) {
+        let state = self.view.get()?;
+        for record in state.keys.iter() {
+            self.view.check()?;
+            if let Err(error) = state.pin_record(record).read_or_fetch(&state.history.log) {
                 tracing::warn!(%error, "omitting a key from a backup");
-                damaged.push(key.clone());
+                damaged.push(Key::from(record.key()));
             }
             if spaces < KEEPALIVES_MAX && started.elapsed() > KEEPALIVE_INTERVAL * (spaces + 1) {
                 out.write_all(b" ")?;
                 spaces += 1;
             }
         }
-        let (mut state, mut listed_bytes) = (State::clone(&self.view), 0);
-        state.omit(&damaged);
+        self.view.update(|state| state.omit(&damaged));
+        let (state, mut listed_bytes) = (self.view.get()?, 0);
         let names = damaged.iter().map(|key| key.to_string_lossy().into_owned());
         let listed = names.take_while(|name| {
             listed_bytes += serde_json::Value::from(name.as_str()).to_string().len() + 1;
             listed_bytes <= OMITTED_LIST_BYTES_MAX
         });
-        let header = BackupHeader {
+        Ok(BackupHeader {
             keys: self.header.keys - damaged.len() as u64,
             data_bytes: state.data_bytes,
             state_hash: format!("{:016x}", state.hash),
             omitted_keys: damaged.len() as u64,
             omitted: listed.collect(),
             ..self.header.clone()
-        };
-        Ok((header, state))
+        })
     }
 
     /// Writes the backup to `out` on a low-priority thread. The future resolves once everything is
@@ -254,15 +262,15 @@ impl Backup {
 
     fn write_blocking(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut out = ChecksumStream::new(out);
-        let format = format_for_level(self.view.feature_level());
+        let format = format_for_level(self.view.get()?.feature_level());
         out.write_all(format!("{MAGIC}{format}\n").as_bytes())?;
-        let (header, state) = if self.omits_damaged {
-            self.without_damaged_keys(&mut out)?
+        let header = if self.omits_damaged {
+            self.omit_damaged_keys(&mut out)?
         } else {
-            (self.header.clone(), State::clone(&self.view))
+            self.header.clone()
         };
         out.write_all(format!("{}\n", serde_json::to_string(&header)?).as_bytes())?;
-        contents::write(&state, &self.activity, &mut out)?;
+        contents::write(&self.view, &self.activity, &mut out)?;
         let ChecksumStream { inner: out, hasher, .. } = out;
         out.write_all(checksum_line(hasher.digest128()).as_bytes())?;
         out.flush()
@@ -461,7 +469,14 @@ mod tests {
     }
 
     fn sample() -> Backup {
-        Backup::new(Arc::new(sample_state()), 0xabc, "n1", 1_700_000_000_000, Arc::default())
+        Backup::new(
+            Arc::new(sample_state()),
+            0xabc,
+            "n1",
+            1_700_000_000_000,
+            Arc::default(),
+            &HeldViews::default(),
+        )
     }
 
     fn sample_file() -> (TempDir, PathBuf, Vec<u8>) {
@@ -493,9 +508,9 @@ mod tests {
         assert_eq!((state.hash, state.last_applied), (original.hash, original.last_applied));
         assert_eq!(state.revision(), original.revision());
         let records = |state: &State| -> Vec<_> {
-            let describe = |(key, record): (&Key, &Record)| {
-                let value = state.pin_record(key, record).read_uncached().unwrap();
-                (key.clone(), record.revision, record.version(), value)
+            let describe = |record: &Record| {
+                let value = state.pin_record(record).read_uncached().unwrap();
+                (Key::from(record.key()), record.revision, record.version(), value)
             };
             state.keys.iter().map(describe).collect()
         };
@@ -508,7 +523,14 @@ mod tests {
     fn indexes_round_trip_in_every_phase() {
         let round_trip = |state: &State| {
             let (dir, mut bytes) = (TempDir::new().unwrap(), Vec::new());
-            let backup = Backup::new(Arc::new(state.clone()), 1, "n1", 1, Arc::default());
+            let backup = Backup::new(
+                Arc::new(state.clone()),
+                1,
+                "n1",
+                1,
+                Arc::default(),
+                &HeldViews::default(),
+            );
             backup.write_blocking(&mut bytes).unwrap();
             let (restored, _) = read(&dir.path().join("b"), &bytes).unwrap();
             assert_eq!(restored.indexes, state.indexes);
@@ -536,7 +558,8 @@ mod tests {
     fn backup_at_level(level: u16) -> Vec<u8> {
         let (mut state, mut bytes) = (sample_state(), Vec::new());
         set_level(&mut state, level);
-        let backup = Backup::new(Arc::new(state), 1, "n1", 1, Arc::default());
+        let backup =
+            Backup::new(Arc::new(state), 1, "n1", 1, Arc::default(), &HeldViews::default());
         backup.write_blocking(&mut bytes).unwrap();
         bytes
     }

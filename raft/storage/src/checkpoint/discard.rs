@@ -4,8 +4,9 @@
 //! the discarded state exists elsewhere:
 //!
 //! - `store/rpc_server/snapshot_receiver.rs` makes room for a snapshot that does not fit beside the
-//!   state. The snapshot must end after this node's log. Its last entry was then committed by a
-//!   majority without this node, so that majority holds everything that is discarded.
+//!   state, on disk or in memory. The snapshot must end after this node's log. Its last entry was
+//!   then committed by a majority without this node, so that majority holds everything that is
+//!   discarded.
 //! - `replace_blocked_state` in `store/replicas.rs` gives up a state that cannot apply an entry,
 //!   because no member has a value that the entry needs. A majority without this node must have
 //!   applied that entry.

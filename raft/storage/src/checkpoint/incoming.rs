@@ -12,7 +12,7 @@
 //!
 //! **Installing.** Complete files are moved to unused local numbers and loaded like a checkpoint at
 //! startup. None of them is live until the manifest is replaced, so a crash at any step leaves
-//! either the old or the new state. If the disk cannot hold both, the old one is
+//! either the old or the new state. If the disk or the memory cannot hold both, the old one is
 //! [discarded](discard) first.
 
 use std::collections::{HashMap, HashSet, VecDeque};

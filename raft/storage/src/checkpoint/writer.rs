@@ -89,8 +89,7 @@ impl Checkpoints {
             let log = &mut history.log;
             *log = log.tail(last.value_log_end);
             let garbage = if self.is_disk_full.load(Ordering::Relaxed) {
-                let values =
-                    || keys.iter().map(|(_, record)| record).filter_map(Record::stored_value);
+                let values = || keys.iter().filter_map(Record::stored_value);
                 log.split_off_garbage(history.compacted_revision, values)
             } else {
                 ValueLog::default()

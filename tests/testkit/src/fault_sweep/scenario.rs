@@ -12,6 +12,7 @@ use super::injector::{Call, Fault};
 use super::run::{CHECKPOINT_FLAG, LEADER, Run, Values};
 use crate::cli;
 use crate::data_files::{FileType, copy_directory, files_of_type, list_files};
+use crate::fault_injection::ONE_STATE_FLAG;
 use crate::http::{Client, Write};
 
 /// The size of a value that is stored in a value file.
@@ -48,6 +49,8 @@ pub enum Stage {
     Join,
     /// A lagging node replaces its data with a snapshot.
     SnapshotInstall,
+    /// The same on a node that has no memory for both, and discards its data first.
+    SnapshotOverLargeState,
     /// A node writes a scheduled backup and deletes the previous one.
     ScheduledBackup,
     /// `hearth backup save` writes a backup.
@@ -70,6 +73,7 @@ impl Stage {
             Self::LogRotation => ("remove", ".wal"),
             Self::SnapshotSend => ("read", "journal-"),
             Self::Join | Self::SnapshotInstall => ("write", "incoming/"),
+            Self::SnapshotOverLargeState => ("remove", "manifest-discarded"),
             Self::ScheduledBackup => ("remove", ".backup"),
             Self::Backup => ("sync", "saved"),
             Self::Restore => ("write", "values-"),
@@ -274,10 +278,13 @@ impl Scenario {
                 run.verify(LEADER).await?;
                 return Ok(learner);
             }
-            Stage::Join | Stage::SnapshotInstall => {
+            Stage::Join | Stage::SnapshotInstall | Stage::SnapshotOverLargeState => {
                 run.start(LEADER).await?;
                 let learner = run.add_learner()?;
-                if stage == Stage::SnapshotInstall {
+                if stage == Stage::SnapshotOverLargeState {
+                    run.cluster.add_flag(learner, ONE_STATE_FLAG);
+                }
+                if stage != Stage::Join {
                     run.start(learner).await?;
                     run.stop(learner).await?;
                     purge_log(run).await?;

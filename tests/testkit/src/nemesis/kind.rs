@@ -3,6 +3,8 @@
 use std::fmt;
 use std::ops::Range;
 
+use crate::fault_injection::ONE_STATE_FLAG;
+
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum FaultKind {
@@ -122,12 +124,18 @@ impl FaultSet {
     }
 
     /// Returns the server flags that make checkpoints and snapshots occur between two faults.
-    pub(super) fn flags(self) -> [&'static str; 2] {
+    pub(super) fn flags(self) -> Vec<&'static str> {
         match self {
             Self::Composed | Self::Churn => {
-                ["--storage-checkpoint-commands=2000", "--raft-log-keep-bytes=256KiB"]
+                vec!["--storage-checkpoint-commands=2000", "--raft-log-keep-bytes=256KiB"]
             }
-            Self::Crashes => ["--storage-checkpoint-commands=200", "--raft-log-keep-bytes=16KiB"],
+            Self::Crashes => {
+                vec![
+                    "--storage-checkpoint-commands=200",
+                    "--raft-log-keep-bytes=16KiB",
+                    ONE_STATE_FLAG,
+                ]
+            }
         }
     }
 }

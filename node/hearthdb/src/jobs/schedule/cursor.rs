@@ -105,10 +105,10 @@ async fn delete_undeclared(host: &JobHost) -> Option<()> {
 async fn read_cursors(host: &JobHost) -> Vec<(String, u64, Cursor)> {
     let view = host.raft.unchecked_view();
     let rows = view.scan_prefix(SCHEDULE_PREFIX).take(CURSORS_MAX);
-    let rows = rows.filter(|(_, record)| record.value_bytes() <= CURSOR_BYTES_MAX);
-    let rows = Vec::from_iter(rows.map(|(key, record)| {
-        let name = String::from_utf8_lossy(&key[SCHEDULE_PREFIX.len()..]).into_owned();
-        (name, record.revision, view.pin_record(key, record))
+    let rows = rows.filter(|record| record.value_bytes() <= CURSOR_BYTES_MAX);
+    let rows = Vec::from_iter(rows.map(|record| {
+        let name = String::from_utf8_lossy(&record.key()[SCHEDULE_PREFIX.len()..]).into_owned();
+        (name, record.revision, view.pin_record(record))
     }));
     let mut cursors = Vec::new();
     for (name, revision, record) in rows {

@@ -220,9 +220,9 @@ impl Dispatcher {
     async fn find_orphans(&mut self, view: &State, taken: &mut HashSet<Id>) -> Vec<Step> {
         let keys = self.worker.keys();
         let rows = view.range(&state_range(keys, JobState::Running));
-        let rows = rows.filter_map(|(key, record)| {
-            let job = keys.parse(key).filter(|job| taken.insert(job.id))?;
-            Some((job, record.revision, view.pin_record(key, record)))
+        let rows = rows.filter_map(|record| {
+            let job = keys.parse(record.key()).filter(|job| taken.insert(job.id))?;
+            Some((job, record.revision, view.pin_record(record)))
         });
         let rows = Vec::from_iter(rows);
         let known = std::mem::take(&mut self.claimants);

@@ -6,6 +6,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use hearthdb_server::status::jobs::{is_paused, state_range};
+use hearthdb_state::command::key::Key;
 use hearthdb_state::state::contents::State;
 use hearthdb_store::Id;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
@@ -93,8 +94,9 @@ impl Planner<'_> {
     }
 
     fn jobs(&self, state: JobState) -> impl Iterator<Item = JobLocation> {
-        self.view.range(&state_range(self.keys, state)).filter_map(|(key, _)| {
-            let job = self.keys.parse(key);
+        self.view.range(&state_range(self.keys, state)).filter_map(|record| {
+            let key = Key::from(record.key());
+            let job = self.keys.parse(&key);
             if job.is_none() {
                 static WARNING: Once = Once::new();
                 WARNING.call_once(|| {

@@ -1,5 +1,7 @@
 //! `List::stream` returns what the list would have returned at its start.
 
+use std::time::Duration;
+
 use futures_util::{StreamExt, TryStreamExt};
 use hearth::{Code, Entry, Result, Table};
 
@@ -74,6 +76,36 @@ async fn a_stream_does_not_show_later_writes() -> Result<()> {
     });
     assert_eq!(moved.await?, 199);
     assert_eq!(store.get(json).await?.unwrap().value["newer"], 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_slow_stream_ends_when_its_old_rows_do_not_fit_in_memory() -> Result<()> {
+    let cluster = start(1, app, &["--storage-memory-bytes-max=8MiB"]).await;
+    let store = cluster.store(0);
+    let write_rows = async |letter: &str| {
+        for first in (0..7500).step_by(500) {
+            let page = store.transact(async |tx| -> Result<()> {
+                for id in first..first + 500 {
+                    tx.put(TICKETS.key(id), &coded(format!("{id:04}{}", letter.repeat(400))));
+                }
+                Ok(())
+            });
+            page.await?;
+        }
+        Result::<()>::Ok(())
+    };
+    write_rows("a").await?;
+    let mut stream = store.list(BY_CODE).stream();
+    stream.try_next().await?;
+    write_rows("b").await?;
+    let read_slowly = stream.try_chunks(20).map_err(|error| error.1).try_for_each(async |_| {
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        Ok(())
+    });
+    let error = read_slowly.await.unwrap_err();
+    assert_eq!(error.code(), Code::Overloaded, "{error}");
+    assert_eq!(store.list(BY_CODE).stream().try_collect::<Vec<_>>().await?.len(), 7500);
     Ok(())
 }
 

@@ -131,14 +131,14 @@ fn keys_expire_by_command_timestamp() {
         "keys must not expire early"
     );
     assert_eq!(expire(&mut state, 1101, 1), Reply::Expired { keys: 1 });
-    assert_eq!(state.keys.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["b", "c", "d", "e"]);
+    assert_eq!(state.keys.iter().map(|it| it.key()).collect::<Vec<_>>(), [b"b", b"c", b"d", b"e"]);
     assert_eq!(expire(&mut state, 1101, 10), Reply::Expired { keys: 1 });
     // A leader with a lagging clock expires nothing and does not move the cluster clock backwards.
     assert_eq!(expire(&mut state, 50, 10), Reply::Expired { keys: 0 });
     assert_eq!(state.clock_ms, 1101);
     assert_eq!(expire(&mut state, 9999, 10), Reply::Expired { keys: 2 });
-    assert_eq!(state.keys.iter().map(|(key, _)| key).collect::<Vec<_>>(), ["d"]);
-    assert!(state.expiries.is_empty());
+    assert_eq!(state.keys.iter().map(|it| it.key()).collect::<Vec<_>>(), [b"d"]);
+    assert_eq!(state.index_trees.expiries().count(), 0);
 
     apply_when(&mut state, 10_000, plain(&put_with_ttl("n", 100)));
     apply_when(&mut state, 10_000, plain(&Op::delete("n")));
@@ -151,7 +151,7 @@ fn keys_expire_by_command_timestamp() {
     };
     apply_when(&mut state, 10_000, plain(&txn_of([counter, txn_add("n", 1)])));
     assert_eq!(state.get("n").unwrap().expiry(), NonZeroU64::new(10_051));
-    assert_eq!(state.expiries.len(), 1);
+    assert_eq!(state.index_trees.expiries().count(), 1);
 }
 
 /// The state machine never evicts early. The leader is responsible for limiting the number of

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use crate::command::accounts::{Accounts, USER_MARKER, User};
 use crate::command::context::WriteContext;
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::{Key, KeyRange, is_internal};
 use crate::command::op::{EXPIRY_TIME_MS_MAX, Op, TOKENS_MAX};
 use crate::command::principal::{Principal, Submitter};
 use crate::command::reply::{Rejection, Reply};
@@ -79,8 +79,8 @@ impl State {
 
     /// Returns all tokens, including recently expired ones.
     pub fn tokens(&self) -> impl Iterator<Item = StoredToken<'_>> {
-        self.scan_prefix(TOKEN_PREFIX).filter_map(|(key, record)| {
-            let id = str::from_utf8(&key[TOKEN_PREFIX.len()..]).ok()?;
+        self.scan_prefix(TOKEN_PREFIX).filter_map(|record| {
+            let id = str::from_utf8(&record.key()[TOKEN_PREFIX.len()..]).ok()?;
             Some(StoredToken::decode(id, record))
         })
     }
@@ -92,7 +92,7 @@ impl State {
     }
 
     /// Returns the internal keys that hold the tokens, users and logins.
-    pub fn policy_records(&self) -> impl Iterator<Item = (&Key, &Record)> {
+    pub fn policy_records(&self) -> impl Iterator<Item = &Record> {
         [TOKEN_PREFIX, ACCOUNTS_KEY, LOGIN_PREFIX].into_iter().flat_map(|it| self.scan_prefix(it))
     }
 
@@ -186,7 +186,7 @@ impl State {
         let (binding, mut next) = (policy.binding(principal), Some(Key::default()));
         while let Some(start) = next
             && let Some(key) =
-                self.attached_keys_from(session.id, start).find(|it| !it.is_internal())
+                self.attached_keys_from(session.id, &start).find(|it| !is_internal(it))
         {
             let Some(range) = policy.permitted_range(&binding, action, key) else { return false };
             next = range.end;

@@ -22,8 +22,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The next rows of a build.
 pub struct RowBatch {
     index: Arc<Index>,
-    keys: Vec<Key>,
-    /// The record of each key.
+    feature_level: u16,
+    /// The rows.
     pub records: Vec<PinnedRecord>,
     /// The number of rows that the build has yet to index, including these.
     rows_remaining: u64,
@@ -35,14 +35,14 @@ impl RowBatch {
     /// Derives the terms from the `values` of [`RowBatch::records`]. Also returns the memory in
     /// bytes that the rest of the build needs if these rows are typical.
     pub fn into_backfill(self, values: &[Bytes]) -> (Backfill, u64) {
-        let Self { index, keys, records, rows_remaining, mut backfill } = self;
+        let Self { index, feature_level, records, rows_remaining, mut backfill } = self;
         let mut growth_bytes = 0;
-        for ((key, old), value) in keys.into_iter().zip(&records).zip(values) {
+        for (old, value) in records.iter().zip(values) {
             let Some(term) = index.definition.term(value).transpose() else { continue };
             if let (Ok(term), None) = (&term, old.term(index.id)) {
-                growth_bytes += indexed_bytes(term.len());
+                growth_bytes += indexed_bytes(old.key().len(), term.len(), feature_level);
             }
-            backfill.rows.push((key, term.map_err(|error| error.to_string())));
+            backfill.rows.push((old.key().into(), term.map_err(|error| error.to_string())));
         }
         (backfill, growth_bytes * rows_remaining / records.len().max(1) as u64)
     }
@@ -56,18 +56,23 @@ impl State {
         let range = KeyRange { start: cursor.clone(), ..index.table() };
         let mut rest = self.keys.range(&range);
         let rows_remaining = rest.len() as u64;
-        let (mut keys, mut records, mut bytes) = (Vec::new(), Vec::new(), 0);
-        for (key, record) in rest.by_ref().take(step_rows_max()).filter(|(key, _)| is_row(key)) {
-            keys.push(key.clone());
-            records.push(self.pin_record(key, record));
-            bytes += key.len() + record.value_bytes();
+        let (mut records, mut bytes) = (Vec::new(), 0);
+        for record in rest.by_ref().take(step_rows_max()).filter(|it| is_row(it.key())) {
+            records.push(self.pin_record(record));
+            bytes += record.key().len() + record.value_bytes();
             if bytes >= BATCH_BYTES_MAX {
                 break;
             }
         }
-        let (start, end) = (range.start, rest.next().map(|(key, _)| key.clone()));
+        let (start, end) = (range.start, rest.next().map(|record| Key::from(record.key())));
         let backfill = Backfill { revision: self.revision, start, end, rows: Vec::new() };
-        Some(RowBatch { index, keys, records, rows_remaining, backfill })
+        Some(RowBatch {
+            index,
+            feature_level: self.feature_level(),
+            records,
+            rows_remaining,
+            backfill,
+        })
     }
 
     /// Sets the terms of the rows that are unchanged, and returns the next phase of `index`.

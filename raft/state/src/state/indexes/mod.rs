@@ -204,9 +204,8 @@ impl State {
     /// Removes the first entries of `index`, and its definition if none is left.
     fn strip_index(&mut self, index: &Index) {
         let entries = self.index_tree(index.id).iter().take(step_rows_max());
-        let rows = entries.map(|(key, record)| (key.clone(), record.terms_with(index.id, None)));
-        for (key, terms) in Vec::from_iter(rows) {
-            self.set_terms(&key, &terms);
+        for record in Vec::from_iter(entries.cloned()) {
+            self.set_terms(record.key(), &record.terms_with(index.id, None));
         }
         if self.index_tree(index.id).is_empty() {
             self.set_internal(index.key(), None);

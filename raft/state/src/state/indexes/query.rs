@@ -67,7 +67,7 @@ impl State {
 
     /// Returns the position of a row, if the index `name` is ready and contains it.
     pub fn index_position(&self, name: &str, row_key: impl AsRef<[u8]>) -> Option<Key> {
-        self.get(&row_key)?.position(self.ready_index(name)?, row_key.as_ref())
+        self.get(row_key)?.position(self.ready_index(name)?)
     }
 
     /// Like [`State::is_unchanged`], for a range of positions. False unless the index is ready.

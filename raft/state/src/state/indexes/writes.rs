@@ -104,7 +104,7 @@ impl State {
         let term = self.get(key)?.term(index.id).filter(|term| !has_null(term))?;
         // Equal terms are adjacent, so the first other row decides. An end would take a second search.
         let mut rows = self.index_tree(index.id).range(&KeyRange { start: term.into(), end: None });
-        let (other, record) = rows.find(|(other, _)| *other != key)?;
-        (record.term(index.id) == Some(term)).then(|| Conflict::Duplicate(other.clone()))
+        let other = rows.find(|other| other.key() != &**key)?;
+        (other.term(index.id) == Some(term)).then(|| Conflict::Duplicate(other.key().into()))
     }
 }

@@ -64,8 +64,9 @@ impl State {
     /// Returns the due times of the jobs that have not failed, in no order. That of a claimed job is 0.
     /// `hearthdb_store::queue::layout` defines these keys.
     pub fn runnable_job_times_ms(&self) -> impl Iterator<Item = u64> {
-        self.scan_prefix(QUEUE_PREFIX).filter_map(|(key, _)| {
-            let mut segments = str::from_utf8(key).ok()?.strip_prefix(QUEUE_PREFIX)?.split('/');
+        self.scan_prefix(QUEUE_PREFIX).filter_map(|record| {
+            let mut segments =
+                str::from_utf8(record.key()).ok()?.strip_prefix(QUEUE_PREFIX)?.split('/');
             match segments.nth(1)? {
                 "running" => Some(0),
                 "waiting" | "scheduled" | "retrying" => segments.next()?.parse().ok(),

@@ -139,7 +139,7 @@ impl State {
     /// Returns the sessions whose ID is above `after`, in ID order.
     pub fn sessions_after(&self, after: u64) -> impl Iterator<Item = Session<'_>> {
         self.range(&KeyRange::prefix(SESSION_PREFIX).after(session_key(after)))
-            .filter_map(|(key, record)| decode_session(key, record))
+            .filter_map(|record| decode_session(record.key(), record))
     }
 
     /// Returns the sessions opened after `revision`, oldest first.
@@ -164,18 +164,18 @@ impl State {
     }
 
     /// Returns the keys attached to a session in byte order, including its lock entries.
-    pub fn attached_keys(&self, session: u64) -> impl Iterator<Item = &Key> {
-        self.attached_keys_from(session, Key::default())
+    pub fn attached_keys(&self, session: u64) -> impl Iterator<Item = &[u8]> {
+        self.attached_keys_from(session, &[])
     }
 
     /// Returns the keys attached to a session, from `start` on.
-    pub(super) fn attached_keys_from(
-        &self,
+    pub(super) fn attached_keys_from<'a>(
+        &'a self,
         session: u64,
-        start: Key,
-    ) -> impl Iterator<Item = &Key> {
-        let range = self.expiries.range((session_expiry(session), start)..);
-        range.take_while(move |(expiry, _)| *expiry == session_expiry(session)).map(|(_, key)| key)
+        start: &[u8],
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let expiry = session_expiry(session);
+        self.index_trees.expiries_between((expiry, start), expiry.get()).map(Record::key)
     }
 
     /// Sets a key, attaches it to `session`, and returns whether the key is new.
@@ -247,7 +247,7 @@ impl State {
             if expired { Removal::Expired } else { Removal::Deleted }
         };
         let existed = self.remove(changes, &session_key(session), removal());
-        let keys: Vec<Key> = self.attached_keys(session).cloned().collect();
+        let keys: Vec<Key> = self.attached_keys(session).map(Key::from).collect();
         for key in &keys {
             self.remove_attached_key(changes, key, removal());
         }

@@ -83,7 +83,7 @@ fn attached_keys_are_removed_with_session() {
     apply_next(&mut state, expire_session(second));
     apply_next(&mut state, Op::delete("d"));
     assert_eq!(
-        (state.keys.len(), state.expiries.len(), state.data_bytes, state.hash),
+        (state.keys.len(), state.index_trees.expiries().count(), state.data_bytes, state.hash),
         (0, 0, 0, 0)
     );
 }

@@ -34,7 +34,7 @@ fn imported_keys_keep_their_revisions() {
     let op = import(100, entries.clone(), &["gone"]);
     assert_eq!(apply_next(&mut state, op), CREATED);
     assert_eq!((state.compacted_revision(), state.revision()), (501, 502));
-    assert_eq!(state.attached_keys(7).collect::<Vec<_>>(), [&Key::from("b")]);
+    assert_eq!(state.attached_keys(7).collect::<Vec<_>>(), [b"b"]);
     assert_eq!(dump_state(&rebuild(&state)), dump_state(&state));
 
     // The imported records are the start of each key's history.

@@ -10,6 +10,7 @@ use super::validation::holds;
 use super::*;
 use crate::command::index::{IndexStep, IndexViolation};
 use crate::command::key::KeyRange;
+use crate::command::level::LEVEL_12;
 use crate::command::once_key::once_key;
 use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
@@ -124,16 +125,17 @@ fn indexes_equal_a_rebuild_and_validate_like_a_second_read() {
             assert_eq!((state.hash, state.revision), (before.hash, before.revision));
         }
         entries += check(&state);
-        let derived = |it: State| (it.indexes, it.index_trees, it.expiries, it.memory_bytes);
+        let derived =
+            |it: State| (it.indexes, it.index_trees, it.memory_bytes, it.level_11_extra_bytes);
         assert_eq!(derived(state.clone()), derived(rebuild(&state)));
         let declared: u64 = state.index_statuses().iter().map(|status| status.entries).sum();
-        assert_eq!(declared, state.keys.iter().flat_map(|it| it.1.terms()).count() as u64);
+        assert_eq!(declared, state.keys.iter().flat_map(|it| it.terms()).count() as u64);
 
         let range = KeyRange::prefix(["", "1", "2", "10", "11"].choose(rng).unwrap());
         let (name, request) = (NAMES.choose(rng).unwrap(), RangeRequest::new(range.clone()));
         let read = |state: &State| {
             let rows = state.index_range(name, &request)?.records.into_iter();
-            Some(Vec::from_iter(rows.map(|(position, it)| it.hash_without_terms(&position))))
+            Some(Vec::from_iter(rows.map(|(position, it)| (position, it.hash_without_terms()))))
         };
         if let Some(rows) = read(earlier) {
             let condition = index_unchanged(name, range, earlier.revision, rows.len() as u64);
@@ -235,12 +237,20 @@ fn pages_follow_the_index_and_a_drop_leaves_no_trace() {
 
 #[test]
 fn memory_quota_counts_terms() {
-    let mut state = state_after([create(UNIQUE)]);
-    for a in ["1", "2", "\"a longer term\""] {
-        let (op, before) = (row("t/1", a), state.memory_bytes);
-        let [bound, exact] = [None, Some(&state)].map(|it| growth_bytes(&op, &state.indexes, it));
-        apply_next(&mut state, op);
-        assert!(state.memory_bytes - before == exact && exact <= bound);
+    for level in [LEVEL_12 - 1, LEVEL_12] {
+        let mut state = state_after([create(UNIQUE)]);
+        set_level(&mut state, level);
+        let long = format!("{:?}", "long".repeat(20));
+        for a in ["1", "2", &long] {
+            let (op, before) = (row("t/1", a), state.memory_quota_bytes());
+            let growth = |known| growth_bytes(&op, &state.indexes, level, known);
+            let (blind, informed) = (growth(None), growth(Some(&state)));
+            apply_next(&mut state, op);
+            let actual = state.memory_quota_bytes() - before;
+            // An overwrite may add a size class.
+            assert!(actual <= informed + 16 && informed <= blind, "{actual} {informed} {blind}");
+            assert_eq!(actual == 0, a == "2");
+        }
     }
 }
 

@@ -158,7 +158,7 @@ fn set_keeps_the_value_or_the_session() {
     ] {
         let record = state.get(key).unwrap();
         assert_eq!(value_of(&state, key), value);
-        let actual = (&*record.content_type, record.version(), record.session());
+        let actual = (record.content_type(), record.version(), record.session());
         assert_eq!(actual, (content_type, version, session), "{key}");
     }
 }
@@ -274,13 +274,13 @@ fn any_query() -> impl Strategy<Value = RangeQuery> {
 
 /// Returns all entries that pass the filters of `query` in its order, and the count.
 fn sorted_entries(state: &State, query: &RangeQuery) -> (Vec<KeyValue>, u64) {
-    let in_range = || state.keys.iter().filter(|(key, _)| query.range.contains(key));
+    let in_range = || state.keys.iter().filter(|record| query.range.contains(record.key()));
     let mut entries: Vec<KeyValue> = in_range()
-        .filter(|(_, record)| query.revisions.contains(&record.revision))
-        .filter(|(_, record)| query.created_revisions.contains(&record.created_revision()))
-        .map(|(key, record)| KeyValue {
-            key: key.clone(),
-            value: value_of(state, key)
+        .filter(|record| query.revisions.contains(&record.revision))
+        .filter(|record| query.created_revisions.contains(&record.created_revision()))
+        .map(|record| KeyValue {
+            key: record.key().into(),
+            value: value_of(state, record.key())
                 .slice(..usize::from(!query.keys_only) * record.value_bytes()),
             revision: record.revision,
             created_revision: record.created_revision(),

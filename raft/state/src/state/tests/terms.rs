@@ -15,7 +15,7 @@ use crate::value_log::ValueRef;
 #[test]
 fn layout_and_hash_are_frozen() {
     let terms = Terms::from_iter([(300, "b"), (0, "a")]);
-    let plain = Record::new(Metadata::new("".into(), 5, 4, 2, None), ValueV1::Inline(b"v"));
+    let plain = Record::new(b"k", &Metadata::new("".into(), 5, 4, 2, None), ValueV1::Inline(b"v"));
     let (key, terms) = (b"k", terms.as_bytes());
     let encode = |item| encode_v2("item", &item).unwrap();
     assert_eq!(terms, b"\0\x01a\xac\x02\x01b");
@@ -24,8 +24,8 @@ fn layout_and_hash_are_frozen() {
         encode(ItemV2::IndexedKey { key, record: (&plain).into(), terms }),
         [&[2, 10, 1, b'k', 5, 4, 2, 0, 0, 0, 0, 0, 1, b'v', 7], terms].concat()
     );
-    let hash = xxhash_rust::xxh3::xxh3_64_with_seed(terms, plain.hash(key));
-    assert_eq!(plain.with_terms(terms).hash(key), hash);
+    let hash = xxhash_rust::xxh3::xxh3_64_with_seed(terms, plain.hash());
+    assert_eq!(plain.with_terms(terms).hash(), hash);
 }
 
 #[test]
@@ -34,7 +34,7 @@ fn every_form_of_record_keeps_its_value_and_terms() {
     let terms = Terms::from_iter([(0, &[1; 512][..]), (u16::MAX, b"t")]);
     let stored = (0..300).map(|address| ValueV1::Stored(ValueRef::new(address, b"v")));
     for value in stored.chain([ValueV1::Inline(b""), ValueV1::Inline(&[2; 512])]) {
-        let plain = Record::new(metadata.clone(), value);
+        let plain = Record::new(b"k", &metadata, value);
         let indexed = plain.with_terms(terms.as_bytes());
         assert_eq!([&plain, &indexed].map(|it| RecordV1::from(it).value), [value; 2]);
         assert_eq!(indexed.terms().collect::<Terms>(), terms);
@@ -52,7 +52,7 @@ fn trees_match_a_sorted_map_and_release_removed_records() {
             apply_next(&mut state, put(&key, b"v"));
         } else if rng.random_ratio(1, 8) {
             model.retain(|(_, row), _| *row != key);
-            assert_eq!(state.discard_key(key.as_bytes()).unwrap().1.ref_count(), 1);
+            assert_eq!(state.discard_key(key.as_bytes()).unwrap().ref_count(), 1);
         } else {
             let term = rng.random_ratio(7, 8).then(|| format!("{}.", rng.random_range(0..30)));
             set_term(&mut state, &key, id, term.as_deref());
@@ -65,8 +65,7 @@ fn trees_match_a_sorted_map_and_release_removed_records() {
         let positions = model.iter().filter(|(at, _)| at.0 == id).filter_map(|it| it.1.clone());
         let mut expected: Vec<_> = positions.filter(|it| range.contains(it)).collect();
         expected.sort();
-        let found =
-            state.index_tree(id).range(&range).map(|(key, it)| it.position(id, key).unwrap());
+        let found = state.index_tree(id).range(&range).map(|it| it.position(id).unwrap());
         assert_eq!(found.collect::<Vec<_>>(), expected);
         assert_eq!(state.index_trees, rebuilt.index_trees);
         assert_eq!(
@@ -84,7 +83,7 @@ fn terms_take_memory_but_are_not_data() {
     let mut state = sample_state();
     let (before, revision) = (state.clone(), state.revision());
     set_term(&mut state, "a", 0, Some("term"));
-    assert_eq!(state.memory_bytes, before.memory_bytes + 58);
+    assert_eq!(state.memory_bytes, before.memory_bytes + 17);
     assert_eq!((state.revision(), state.data_bytes), (revision, before.data_bytes));
     assert_eq!(hash_keys(&state, revision).unwrap(), hash_keys(&before, revision).unwrap());
 }

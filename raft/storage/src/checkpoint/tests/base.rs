@@ -145,8 +145,8 @@ fn example_looks_up_keys_in_a_checkpoint() {
         if base::parse_number(&name).is_some() {
             let copy = TempDir::new().unwrap();
             let db = example::open_copy(&dir.path().join(name), copy.path()).unwrap();
-            for key in state.keys.iter().map(|(key, _)| key) {
-                found.extend(example::find(&db, "keys", key).unwrap().map(|text| (&**key, text)));
+            for key in state.keys.iter().map(|record| record.key()) {
+                found.extend(example::find(&db, "keys", key).unwrap().map(|text| (key, text)));
             }
         }
     }
