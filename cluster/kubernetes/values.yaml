@@ -29,7 +29,7 @@ app:
 replicas: 3
 resources:
   requests: {cpu: 250m, memory: 1Gi}
-  # The memory quota is about a third of this limit, and at most the data quota.
+  # The memory quota is about half of this limit, and at most the data quota.
   limits: {memory: 4Gi}
 # Kubernetes cannot change these after the installation.
 storage:
