@@ -23,6 +23,8 @@ pub(crate) struct HealthReport {
     pub(super) started_after_crash: bool,
     pub(super) is_blocked: bool,
     pub(super) is_set_up: bool,
+    /// Whether it is not stopping. Release 0.6.0 does not report that.
+    pub(super) is_running: bool,
     /// Whether it knows itself as a learner, and so claims precedence. Release 0.6.0 does not.
     pub(super) is_learner: bool,
     /// The cluster clock when this process began to compete for jobs, if it does. Release 0.6.0 has the
@@ -63,6 +65,7 @@ pub(crate) fn local_report(node: &NodeState, raft: &RaftStore) -> HealthReport {
         started_after_crash: raft.started_after_crash(),
         is_blocked: node.hosted.health.state() == ApplicationState::Blocked,
         is_set_up: health::setup_check(node).is_none(),
+        is_running: !node.is_stopping(),
         is_learner: is_learner(raft),
         started_ms: node.hosted.jobs.started_ms.get().copied(),
         job_locks: node.hosted.jobs.declared_locks().map(str::to_owned).collect(),

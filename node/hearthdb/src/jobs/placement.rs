@@ -42,6 +42,7 @@ pub(super) async fn wait_for_learner(raft: &RaftStore, lock: &str) {
         let has_learners = raft.local_members().iter().any(|(_, _, is_voter)| !is_voter);
         if has_learners && !is_learner(raft) {
             let mut members = query_members(raft).await;
+            members.retain(|member| member.is_ready);
             members.retain(|member| member.report.as_ref().is_some_and(|own| own.is_learner));
             if !rank(&members, lock, 0, None).is_empty() {
                 return;
@@ -90,7 +91,9 @@ fn rank<'a>(
         let started_earlier = Some(report.started_ms?) <= previous;
         let order = (!report.is_learner, report.started_after_crash, started_earlier);
         let is_declared = report.job_locks.iter().any(|declared| declared == lock);
-        (is_declared && member.is_ready && !report.is_blocked).then_some((order, &*member.name))
+        // A leader that stops frees its locks during its handover, when no member is ready.
+        let is_running = member.is_ready || report.is_running;
+        (is_declared && is_running && !report.is_blocked).then_some((order, &*member.name))
     });
     let mut candidates = Vec::from_iter(candidates);
     candidates.sort_unstable();
@@ -110,15 +113,17 @@ fn ranks_learners_first_and_then_healthy_nodes_that_started_later() {
         ("voter", 1, 1, "n3 n2 n1"),
         ("learner", 0, 2, "n2 n3 n1"),
         ("crashed", 0, 1, "n3 n1 n2"),
-        ("unready", 0, 0, "n1 n3"),
+        ("leaderless", 0, 0, "n1 n2 n3"),
+        ("stopping", 0, 0, "n1 n3"),
         ("blocked", 0, 0, "n1 n3"),
         ("no_jobs", 0, 0, "n1 n3"),
         ("undeclared", 0, 0, "n1 n3"),
     ] {
         let members = [(1, "voter"), (2, n2), (3, "voter")].map(|(id, state)| MemberHealth {
             name: format!("n{id}"),
-            is_ready: state != "unready",
+            is_ready: !matches!(state, "leaderless" | "stopping"),
             report: Some(HealthReport {
+                is_running: state != "stopping",
                 is_learner: state == "learner",
                 started_after_crash: state == "crashed",
                 is_blocked: state == "blocked",

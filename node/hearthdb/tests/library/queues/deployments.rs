@@ -47,15 +47,15 @@ async fn a_queue_moves_to_a_node_that_was_restarted() {
     let mut _running = attempts.expect(0, 1).await;
     for _deployment in 0..2 {
         let mut replaced = Vec::new();
-        let first = worker_node(&cluster).await;
-        for node in [first, (first + 1) % 3, (first + 2) % 3] {
+        // Nodes that started later than the holder are equals, of which the first by name is next.
+        for node in 0..3 {
             let is_holder = worker_node(&cluster).await == node;
             cluster.restart(node).await.unwrap();
             replaced.push(node);
             if is_holder {
                 _running = attempts.expect(0, 1).await;
                 let holder = worker_node(&cluster).await;
-                assert!(node == first || replaced.contains(&holder), "{holder} {replaced:?}");
+                assert!(node == 0 || replaced.contains(&holder), "{holder} {replaced:?}");
             }
             // The node competes for the queue just after it is ready.
             cluster.store(node).get(ROWS.key("none")).await.unwrap();
