@@ -174,9 +174,20 @@ async fn add(store: Store, by: u64) -> Result<u64> {
 }
 
 #[tokio::test]
-#[ignore = "slow: needs 50,000 rows"]
-async fn each_value_grows_once_beside_concurrent_updates() -> Result<()> {
-    const ROWS: u64 = 50_000;
+#[ignore = "slow: needs 30,000 rows"]
+async fn changes_span_many_transactions() -> Result<()> {
+    each_value_grows_once_beside_concurrent_updates::<5000>().await?;
+    a_job_deletes_a_large_account_through_a_leader_kill::<25_000>().await
+}
+
+#[tokio::test]
+#[ignore = "soak: needs 250,000 rows"]
+async fn soak_changes_span_many_transactions() -> Result<()> {
+    each_value_grows_once_beside_concurrent_updates::<50_000>().await?;
+    a_job_deletes_a_large_account_through_a_leader_kill::<200_000>().await
+}
+
+async fn each_value_grows_once_beside_concurrent_updates<const ROWS: u64>() -> Result<()> {
     let cluster = start(3, records_app, &[]).await;
     fill_records(&cluster.store(0), ROWS).await?;
     let task = tokio::spawn(add(cluster.store(0), 1));
@@ -207,10 +218,7 @@ async fn each_value_grows_once_beside_concurrent_updates() -> Result<()> {
     Ok(())
 }
 
-#[tokio::test]
-#[ignore = "slow: needs 200,000 rows"]
-async fn a_job_deletes_a_large_account_through_a_leader_kill() -> Result<()> {
-    const ROWS: u64 = 200_000;
+async fn a_job_deletes_a_large_account_through_a_leader_kill<const ROWS: u64>() -> Result<()> {
     let mut cluster = start(3, records_app, &[]).await;
     let leader = cluster.leader().await.unwrap();
     let store = cluster.store((leader + 1) % 3);
@@ -241,7 +249,7 @@ async fn a_job_deletes_a_large_account_through_a_leader_kill() -> Result<()> {
             _ = tx.enqueue(PURGE, &1);
         });
         close.await.unwrap();
-        wait_until("the first pages", async || count().await < ROWS - 10_000).await;
+        wait_until("the first pages", async || count().await < ROWS - ROWS / 20).await;
         cluster.kill(leader);
         // The job may have run there, and then waits for a spare voter.
         cluster.restart(leader).await.unwrap();
