@@ -3,17 +3,24 @@
 //! Until a command has been applied, each key that it deletes takes more memory than before: about three
 //! times as much for a small row. Every member applies the command, so all would run out at once.
 
+use std::sync::Arc;
+
 use hearthdb_io::threads::blocking::in_place;
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{Op, PREFIX_KEYS_MAX, TxnOp};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::memory::deletion_memory_bytes;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// The memory that a delete may always take. It holds [`PREFIX_KEYS_MAX`] typical rows.
 const SPARE_BYTES_MIN: u64 = 64 << 20;
-/// A delete that needs more memory must also fit beside that of earlier ones, or is retried later.
+/// A delete that needs more memory is *large*. Only one of those is in progress at a time.
 pub(super) const SMALL_BYTES_MAX: u64 = SPARE_BYTES_MIN / 4;
+
+/// Held by a large delete from its admission until it has been applied.
+pub(super) type LargeDeleteLock = Arc<Mutex<()>>;
+pub(super) type LargeDeleteGuard = OwnedMutexGuard<()>;
 
 /// Returns the ranges of several keys that `op` may delete.
 pub(super) fn ranges(op: &Op) -> Vec<KeyRange> {

@@ -6,6 +6,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::Span;
 
+use crate::consensus::bulk_delete::LargeDeleteGuard;
 use crate::consensus::write_cost::WriteCost;
 
 /// A validated command that is waiting to be proposed.
@@ -37,6 +38,8 @@ pub(crate) struct Caller {
     is_proposed: bool,
     /// Set if the request is traced.
     span: Option<Span>,
+    /// It outlives a timeout, because the command may still be applied.
+    pub(super) large_delete: Option<LargeDeleteGuard>,
 }
 
 impl Caller {
@@ -46,7 +49,8 @@ impl Caller {
         deadline: Instant,
         span: Option<Span>,
     ) -> Self {
-        Self { recipient: Some(recipient), submitted_at, deadline, is_proposed: false, span }
+        let recipient = Some(recipient);
+        Self { recipient, submitted_at, deadline, is_proposed: false, span, large_delete: None }
     }
 
     /// Records that the command is being passed to openraft.
@@ -56,6 +60,8 @@ impl Caller {
 
     /// Records that the command was applied in the entry at `log_index`.
     pub(crate) fn mark_applied(&mut self, log_index: u64) {
+        // Before the response, after which the client may send its next delete.
+        self.large_delete = None;
         if let Some(span) = self.span.take() {
             span.record("hearth.log_index", log_index.cast_signed());
         }

@@ -24,7 +24,7 @@ use tracing::field::Empty;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::batcher::ProposalBatcher;
-use crate::consensus::bulk_delete;
+use crate::consensus::bulk_delete::{self, LargeDeleteGuard, LargeDeleteLock};
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
@@ -50,6 +50,7 @@ pub(crate) struct Proposer {
     values: Arc<ValueDirectory>,
     limits: ProposalLimits,
     idempotency_quota: IdempotencyQuota,
+    large_delete: LargeDeleteLock,
     batcher: Arc<ProposalBatcher>,
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
@@ -89,6 +90,7 @@ impl Proposer {
             state,
             values,
             idempotency_quota: IdempotencyQuota::new(limits.idempotency),
+            large_delete: LargeDeleteLock::default(),
             limits,
             batcher: Arc::new(batcher),
             clock,
@@ -153,7 +155,8 @@ impl Proposer {
     fn enqueue(&self, command: Command, mut caller: Caller) {
         let admitted = self.validate(&command).and_then(|decoded| {
             self.check_capacity(&command, &decoded)?;
-            let memory_bytes = self.check_memory(&decoded)? + self.check_deletes(&decoded.op)?;
+            let memory_bytes = self.check_memory(&decoded)?;
+            caller.large_delete = self.check_deletes(&decoded.op)?;
             let change_bytes = write_cost::change_bytes(&decoded.op, &self.state);
             Ok((decoded, WriteCost { memory_bytes, change_bytes }))
         });
@@ -249,30 +252,29 @@ impl Proposer {
         }
     }
 
-    /// Rejects a command that deletes more keys at once than the members have memory for. Returns the
-    /// memory to reserve for any other, in bytes.
-    fn check_deletes(&self, op: &Op) -> Result<u64, ProposeError> {
+    /// Rejects a command that deletes more keys at once than the members have memory for. Returns a
+    /// guard if it is a large delete.
+    fn check_deletes(&self, op: &Op) -> Result<Option<LargeDeleteGuard>, ProposeError> {
         let ranges = bulk_delete::ranges(op);
         if ranges.is_empty() {
-            return Ok(0);
+            return Ok(None);
         }
         let memory_bytes_max = self.capacity.memory_bytes_max();
         let (used, _) = self.state.memory_usage();
         let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
         let bytes = bulk_delete::check(&self.state.view(), op, &ranges, spare_bytes)?;
         if bytes <= bulk_delete::SMALL_BYTES_MAX {
-            return Ok(0);
+            return Ok(None);
         }
-        // After the count, which is long enough for another delete to be admitted.
-        let reserved = self.batcher.reserved_memory_bytes();
+        let guard = Arc::clone(&self.large_delete).try_lock_owned();
+        let guard = guard.map_err(|_| ProposeError::Overloaded)?;
+        // The tombstones of the previous one may not have been evicted yet.
         let (_, tombstones) = self.state.memory_usage();
         let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
-        if reserved + excess > bulk_delete::SMALL_BYTES_MAX
-            && bytes + reserved + excess > spare_bytes
-        {
+        if excess > bulk_delete::SMALL_BYTES_MAX && bytes + excess > spare_bytes {
             return Err(ProposeError::Overloaded);
         }
-        Ok(bytes)
+        Ok(Some(guard))
     }
 
     /// Rejects a command for which there is no capacity:

@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use hearthdb_raft::{OpenError, RaftStore, StoreOptions, WatchError, WriteError};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{Op, Txn, TxnOp};
@@ -60,6 +61,29 @@ async fn acknowledged_writes_survive_closing() {
         assert_eq!(ages, (0..written).collect::<Vec<_>>());
         close(store).await;
     }
+}
+
+/// With one thread, both deletes reach the leader before it proposes the first.
+#[tokio::test]
+async fn only_one_large_delete_is_in_progress() {
+    let dir = TempDir::new().unwrap();
+    let limits = |options: &mut StoreOptions| options.data_bytes_max = 1 << 30;
+    let (store, _) = open_with(dir.path(), limits).await.unwrap();
+    let prefixes = ["a", "b"];
+    for prefix in prefixes {
+        let keys = Vec::from_iter((0..600).map(|number| format!("{prefix}{number:016000}")));
+        for keys in keys.chunks(50) {
+            let puts = Vec::from_iter(keys.iter().map(|key| put(key, 0)));
+            try_join_all(puts.iter().map(|put| store.write(put))).await.unwrap();
+        }
+    }
+    let [first, second] = prefixes.map(|prefix| Op::DeletePrefix { prefix: prefix.into() });
+    let small = Op::DeletePrefix { prefix: "c".into() };
+    let results = tokio::join!(store.write(&first), store.write(&second), store.write(&small));
+    let errors = (results.0.err(), results.1.err(), results.2.err());
+    assert_eq!(errors, (None, Some(WriteError::Overloaded), None));
+    store.write(&second).await.unwrap();
+    close(store).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
