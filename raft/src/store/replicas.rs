@@ -273,28 +273,8 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
         let Some(index) = collector.state.blocked_index() else {
             continue;
         };
-        let membership = collector.state.with_state(|it| Arc::clone(&it.membership));
-        let mut applied_by = BTreeSet::new();
-        for (id, member) in membership.nodes().filter(|(id, _)| **id != peers.node_id) {
-            let link = peers.link(Channel::Control, *id, &member.peer);
-            if let Ok(ResponseV1::Capacity(report)) = link.call(&RequestV1::Capacity, TIMEOUT).await
-                && report.can_lead
-                && report.applied_index >= index
-            {
-                applied_by.insert(*id);
-            }
-        }
-        // A node without a state accepts no entries, so a quorum must remain without it.
-        let has_quorum = |voters: &BTreeSet<u64>| 2 * (voters & &applied_by).len() > voters.len();
-        let mut voter_sets = membership.membership().get_joint_config().iter();
-        if !voter_sets.all(has_quorum) {
-            continue;
-        }
         let discard = async {
-            for (id, member) in membership.nodes().filter(|(id, _)| applied_by.contains(id)) {
-                let own = collector.state.with_state(State::clone);
-                check_values_exist(own, &peers, *id, member).await?;
-            }
+            check_redundant(&collector.state, &peers, index).await?;
             if collector.state.blocked_index() == Some(index) {
                 let it = Arc::clone(&collector);
                 blocking(move || it.state.discard(&it.checkpoints, &it.watches)).await??;
@@ -306,6 +286,36 @@ pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peer
             tracing::warn!(%error, "failed to discard the state; will retry");
         }
     }
+}
+
+/// Verifies that a quorum without this node has applied the entry `index`, and that none of its members
+/// lacks a value that this node has.
+pub(super) async fn check_redundant(
+    state: &StateHandle,
+    peers: &Peers,
+    index: u64,
+) -> io::Result<()> {
+    let membership = state.with_state(|it| Arc::clone(&it.membership));
+    let mut applied_by = BTreeSet::new();
+    for (id, member) in membership.nodes().filter(|(id, _)| **id != peers.node_id) {
+        let link = peers.link(Channel::Control, *id, &member.peer);
+        if let Ok(ResponseV1::Capacity(report)) = link.call(&RequestV1::Capacity, TIMEOUT).await
+            && report.can_lead
+            && report.applied_index >= index
+        {
+            applied_by.insert(*id);
+        }
+    }
+    // A node without a state accepts no entries, so a quorum must remain without it.
+    let has_quorum = |voters: &BTreeSet<u64>| 2 * (voters & &applied_by).len() > voters.len();
+    if !membership.membership().get_joint_config().iter().all(has_quorum) {
+        let reason = format!("no quorum without this node has applied the entry {index}");
+        return Err(io::Error::other(reason));
+    }
+    for (id, member) in membership.nodes().filter(|(id, _)| applied_by.contains(id)) {
+        check_values_exist(state.with_state(State::clone), peers, *id, member).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -11,7 +11,8 @@ use hearthdb_testkit::{Cluster, Options};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    WAIT_TIMEOUT, assert_contains, assert_error, hearth, read_log, start_cluster, wait_until,
+    WAIT_TIMEOUT, assert_contains, assert_error, hearth, leader_and_followers, read_log,
+    start_cluster, wait_until,
 };
 use crate::value_files::{damage, find, value_of};
 
@@ -248,4 +249,37 @@ async fn history_is_replaced_under_load_and_survives_a_crash() {
         }
         hearth(&cluster, "cluster verify").expect_code(0);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_is_replaced_without_memory_for_a_second_state() {
+    let flags = [
+        "--storage-memory-bytes-max=8MiB",
+        "--storage-checkpoint-interval=200ms",
+        "--storage-scrub-interval=1s",
+    ];
+    let mut cluster = start_cluster(Options::stable_leader().flags(flags)).await;
+    let client = cluster.client(0).patient();
+    client.assert_put("the damaged key", "").await;
+    for round in 0.. {
+        let put =
+            |number| json!({ "op": "put", "key": format!("{round}/{number:02000}"), "text": "" });
+        let puts = json!({ "then": Vec::from_iter((0..100).map(put)) });
+        if client.send("POST /v1/txn", &[], puts).await.status == 507 {
+            break;
+        }
+    }
+    let [leader, follower, _] = leader_and_followers(&mut cluster).await;
+    for damaged in [follower, leader] {
+        cluster.wait_converged().await.unwrap();
+        cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
+        damage(cluster.node(damaged), "the damaged key");
+        let log = || read_log(cluster.node(damaged));
+        wait_until("the repair", async || log().contains("replaced the damaged history")).await;
+        assert_contains(&log(), ["a second copy does not fit in memory"]);
+        assert!(find(cluster.node(damaged), "the damaged key").is_some());
+        assert_eq!(cluster.client(damaged).metric(DAMAGE_METRIC).await.unwrap(), 0);
+    }
+    cluster.wait_replicas_equal().await.unwrap();
+    hearth(&cluster, "cluster verify").expect_code(0);
 }

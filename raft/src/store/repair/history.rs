@@ -6,6 +6,9 @@
 //! serves, votes and applies entries meanwhile, and deletes nothing until it
 //! [swaps in](crate::consensus::state_machine::checkpoint_swap) the copy.
 //!
+//! If the copy does not fit in memory, the node discards its state instead, and the leader sends a snapshot.
+//! That deletes before it verifies, so it requires that no other member knows of damage.
+//!
 //! **Known limitation.** One member must be intact. If all are damaged, each keeps what it has and
 //! reads the rest from the others, until a compaction has passed the damage of one.
 
@@ -17,6 +20,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use hearthdb_io::codec;
 use hearthdb_io::storage_error::{corruption, with_message};
+use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::mvcc::changes::verify_changes;
@@ -66,8 +70,13 @@ pub(in crate::store) async fn fetch_damage(
     id: u64,
     member: &Member,
 ) -> Option<u64> {
+    query_damage(router, id, member).await.flatten()
+}
+
+/// Like [`fetch_damage`], but returns `Some(None)` only if the member says that it knows of none.
+async fn query_damage(router: &LeaderRouter, id: u64, member: &Member) -> Option<Option<u64>> {
     let response = router.query(id, member, TOPIC, &[], REPORT_TIMEOUT).await.ok()?;
-    codec::decode("history damage", &response).ok()?
+    codec::decode("history damage", &response).ok()
 }
 
 /// Replaces this node's checkpoint whenever its history is damaged.
@@ -83,6 +92,8 @@ impl HistoryRepairer {
     /// Runs until the manifest cannot be written, and then sends the reason, which stops the node.
     pub(crate) async fn run(self, failure: watch::Sender<Option<String>>) {
         let mut logged = None;
+        // The snapshot may have damage that its sender has not found yet, which must not cause a loop.
+        let mut may_discard = true;
         let mut retry_interval = RETRY_INTERVAL_MIN;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -105,7 +116,14 @@ impl HistoryRepairer {
             if sources.is_empty() {
                 continue;
             }
-            match self.repair(sources).await {
+            let repaired = match self.check_memory() {
+                Ok(()) => self.repair(sources).await,
+                Err(_) if may_discard && unusable.is_empty() => {
+                    self.replace_state().await.inspect(|()| may_discard = false)
+                }
+                Err(error) => Err(error.into()),
+            };
+            match repaired {
                 Ok(()) => {
                     tracing::warn!(
                         "replaced the damaged history with another member's. Check the disk"
@@ -154,7 +172,6 @@ impl HistoryRepairer {
 
     async fn repair(&self, sources: Vec<(u64, Member)>) -> Result<(), SwapError> {
         let GarbageCollector { state, checkpoints, watches, disk, .. } = &*self.collector;
-        self.check_memory()?;
         self.check_space()?;
         let _suspension = state.suspend_checkpoints();
         // The log grows while checkpoints are suspended.
@@ -183,6 +200,33 @@ impl HistoryRepairer {
         Ok(())
     }
 
+    /// Discards the state, and waits until the leader has replaced it.
+    async fn replace_state(&self) -> Result<(), SwapError> {
+        let state = &self.collector.state;
+        // The log must keep every entry that the other members are not known to have applied.
+        let suspension = state.suspend_checkpoints();
+        let index = state.applied_index();
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        replicas::check_redundant(state, &self.router.peers, index).await?;
+        let membership = state.with_state(|state| Arc::clone(&state.membership));
+        for (id, member) in membership.nodes().filter(|(id, _)| **id != self.router.peers.node_id) {
+            if query_damage(&self.router, *id, member).await != Some(None) {
+                let reason =
+                    format!("{} has not confirmed that its history is intact", member.name);
+                return Err(io::Error::other(reason).into());
+            }
+        }
+        let collector = Arc::clone(&self.collector);
+        let discard = move || collector.state.discard(&collector.checkpoints, &collector.watches);
+        blocking(discard).await.map_err(io::Error::other)??;
+        drop(suspension);
+        tracing::warn!("discarded this node's state, because a second copy does not fit in memory");
+        while state.is_discarded() {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Fails unless a second copy of this node's state fits in memory.
     fn check_memory(&self) -> io::Result<()> {
         let copy_bytes = self.collector.state.with_state(|state| state.memory_bytes);
@@ -192,7 +236,7 @@ impl HistoryRepairer {
         }
         Err(io::Error::other(format!(
             "a copy of the state needs {copy_bytes} bytes of memory, but storage.memory_bytes_max \
-             leaves {spare_bytes}. Add memory, or replace this member"
+             leaves {spare_bytes}. Restart this node once every other member is intact, or add memory"
         )))
     }
 

@@ -10,8 +10,10 @@
 //! - `replace_blocked_state` in `store/replicas.rs` gives up a state that cannot apply an entry,
 //!   because no member has a value that the entry needs. A majority without this node must have
 //!   applied that entry.
+//! - `store/repair/history.rs` gives up a state with a damaged history, if no second one fits in memory.
+//!   A majority without this node must have applied every entry in its checkpoint.
 //!
-//! Both first call `check_values_exist`, because the other copies of a value may be damaged.
+//! All first call `check_values_exist`, because the other copies of a value may be damaged.
 //!
 //! **Crashes.** The commit point is the renaming of the manifest, which needs no free space. A
 //! directory with only the renamed manifest loads as a [placeholder](State::placeholder), until the
