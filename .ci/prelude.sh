@@ -123,5 +123,5 @@ print(server.getsockname()[1])'
 # Selects all code for clippy. `--all-targets` would leave out the slow tests, and `--benches` selects
 # the unit tests.
 # shellcheck disable=SC2034 # Used by the scripts that source this file.
-all_features=(--features "hearthdb-testkit/programs,hearthdb/tower-sessions,simulation")
+all_features=(--features "hearthdb-testkit/programs,hearthdb/search,hearthdb/tower-sessions,simulation")
 all_targets=(--lib --bins --examples --benches --test '*' "${all_features[@]}")

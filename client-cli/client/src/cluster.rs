@@ -5,6 +5,7 @@ pub use hearthdb_api::cluster::{
     SingletonStatus,
 };
 pub use hearthdb_api::membership::MemberRole as Role;
+pub use hearthdb_api::search::{SearchIndexState, SearchIndexStatus};
 pub use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
 
 use crate::client::Client;

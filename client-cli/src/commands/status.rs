@@ -6,7 +6,7 @@ use std::time::Duration;
 use hearth_client::client::Client;
 use hearth_client::cluster::{
     BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role, RowFailure,
-    ScheduleStatus, TableScan, TableScanState,
+    ScheduleStatus, SearchIndexStatus, TableScan, TableScanState,
 };
 
 use super::health::{ensure_same_cluster, unreachable_cause};
@@ -180,6 +180,7 @@ impl Status {
             output.line("a change to the voter set is in progress")?;
         }
         print_table_scans(&cluster.table_scans, output)?;
+        print_search_indexes(&cluster.search_indexes, output)?;
         print_jobs(cluster, output)
     }
 }
@@ -209,6 +210,35 @@ fn print_damaged_histories(members: &[Member], output: &mut Output<'_>) -> Resul
         ),
     };
     output.line(&escape_control_chars(&remedy))
+}
+
+fn print_search_indexes(
+    indexes: &[SearchIndexStatus],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    if indexes.is_empty() {
+        return Ok(());
+    }
+    let row = |index: &SearchIndexStatus| {
+        [
+            index.name.clone(),
+            index.node.clone(),
+            index.state.to_string(),
+            format_number(index.lag_revisions),
+            index.rows.to_string(),
+            index.skipped_rows.to_string(),
+            format_size(index.disk_bytes),
+        ]
+    };
+    output.line("")?;
+    let header = ["SEARCH INDEX", "NODE", "STATE", "LAG", "ROWS", "SKIPPED", "SIZE"];
+    output.table(header, indexes.iter().map(row).collect())?;
+    for SearchIndexStatus { name, node, error, .. } in indexes {
+        if let Some(error) = error {
+            output.line(&escape_control_chars(&format!("{name} has failed on {node}: {error}")))?;
+        }
+    }
+    Ok(())
 }
 
 fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(), Failure> {

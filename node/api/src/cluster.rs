@@ -6,6 +6,7 @@ use crate::history::HistoryStatus;
 use crate::indexes::IndexInfo;
 use crate::membership::MemberRole;
 use crate::open_enum::open_enum;
+use crate::search::SearchIndexStatus;
 use crate::tables::TableScan;
 
 /// The status of the cluster.
@@ -62,6 +63,10 @@ pub struct ClusterStatus {
     /// principal may read. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub table_scans: Vec<TableScan>,
+    /// The search indexes of the reachable members, for the tables that the principal may read. Absent
+    /// if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub search_indexes: Vec<SearchIndexStatus>,
     /// The nodes that run no backfill, because two newer versions of the application have followed
     /// theirs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

@@ -25,6 +25,7 @@ pub mod membership;
 mod open_enum;
 #[cfg(feature = "openapi")]
 pub mod schema;
+pub mod search;
 pub mod sessions;
 pub mod tables;
 pub mod tokens;

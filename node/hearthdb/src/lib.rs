@@ -32,6 +32,7 @@
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
 //! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
+//! | search text | `Search`, with the feature `search` |
 //! | change a table, and check its rows before a release serves | [`App::table`], [`App::backfill`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
@@ -45,6 +46,7 @@
 //! | `etcd` | the etcd v3 API |
 //! | `otlp` | the export of traces, and `trace_layer` for your own subscriber |
 //! | `s3` | backups in S3 |
+//! | `search` | `Search` and `App::search`, for text search; compiles SQLite |
 //! | `tower-sessions` | `WebSessionStore`, for cookie sessions and `axum-login` |
 //!
 //! # Guarantees
@@ -88,6 +90,8 @@ pub use hearthdb_http::application::{
     LiveResult, LocalReads, Once, OnceHandle, Principal, RequestId, RequireRole, Role,
     TrackPosition, label_route, live_script, sse,
 };
+#[cfg(feature = "search")]
+pub use hearthdb_search::{Fragment, Hits, Search};
 pub use hearthdb_store::{
     Argument, Blob, Bounds, Code, Column, ColumnType, Composite, Entry, Error, Event, Events, Id,
     Index, Key, Name, NamePart, NamePrefix, Outcome, QueryFn, QueryResult, Queue, Result,
@@ -104,6 +108,8 @@ pub use {axum, clap, prometheus};
 
 /// The requests that a [`Store`] returns, with their options.
 pub mod request {
+    #[cfg(feature = "search")]
+    pub use hearthdb_search::Find;
     pub use hearthdb_store::{
         Add, ByName, ByValue, Delete, Enqueue, Get, Insert, List, Put, Selection, TransactionPut,
         Watch,

@@ -4,6 +4,7 @@
 use axum::BoxError;
 use hearthdb_http::endpoint::Endpoint;
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::search_indexes::SearchDeclaration;
 
 use crate::app::{App, WRONG_SETTINGS};
 use crate::config::descriptors::lowered_warning;
@@ -20,6 +21,12 @@ pub fn with_endpoints<S: Settings>(
     app.endpoints = Some(Box::new(|settings, context| {
         start(settings.downcast_ref().ok_or(WRONG_SETTINGS)?, context)
     }));
+    app
+}
+
+/// Adds a search index, or the reason why it is invalid. `App::search` is the stable way.
+pub fn with_search(mut app: App, search: Result<SearchDeclaration, String>) -> App {
+    app.schema.searches.push(search);
     app
 }
 

@@ -3,6 +3,7 @@
 //!
 //! This module also re-exports what a node needs of `index` and `transaction`, although they use the backend.
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -48,7 +49,7 @@ pub fn deletion(name: String, revision: u64, is_expired: bool) -> Event<Bytes> {
 }
 
 /// A way to reach the store. The name of an entry or event is its whole key.
-pub trait Backend: Send + Sync {
+pub trait Backend: Any + Send + Sync {
     /// Reads a key.
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
     /// Reads one page of a range of keys. Only an [`Attempt`] reads indexes.

@@ -215,10 +215,8 @@ pub struct Entry<T, K = String> {
 
 impl Entry<Bytes> {
     /// Decodes the value, and the name that follows the table's prefix.
-    pub(crate) fn decode<T: DeserializeOwned, K: Name>(
-        &self,
-        prefix_bytes: usize,
-    ) -> Result<Entry<T, K>> {
+    #[doc(hidden)]
+    pub fn decode<T: DeserializeOwned, K: Name>(&self, prefix_bytes: usize) -> Result<Entry<T, K>> {
         let name = decode_name(&self.name, prefix_bytes)?;
         let value = value::decode(&self.name, &self.value)?;
         Ok(Entry { name, value, revision: self.revision, expires_in: self.expires_in })

@@ -111,6 +111,20 @@ impl App {
         self.table(index.table())
     }
 
+    /// Declares a text [`Search`](crate::Search), which has an example, and its [table](App::table).
+    ///
+    /// Each node keeps its own index in its data directory. A starting node is not ready, and does not run
+    /// its setup, until it has reached the cluster and its index is current or has failed.
+    ///
+    /// The node does not start if `T` lacks one of the fields, or `S` does not match the scope.
+    #[cfg(feature = "search")]
+    pub fn search<T: Serialize + DeserializeOwned, K: Name, S: DeserializeOwned + 'static>(
+        self,
+        search: crate::Search<T, K, S>,
+    ) -> Self {
+        crate::unstable::with_search(self.table(search.table()), search.declaration())
+    }
+
     /// Declares an `UPDATE table SET … WHERE condition` that stays in force, and its [table](App::table).
     ///
     /// The node is ready once it has passed every matching row to `change`. From then on, it does so

@@ -173,6 +173,7 @@ impl Application {
                     tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));
                 }
             }
+            state.hosted.search_indexes.wait_until_stopped().await;
         };
         if tokio::time::timeout(timeout, hooks).await.is_err() {
             tracing::error!(?timeout, "a shutdown hook did not finish. Raise shutdown_timeout");

@@ -12,7 +12,7 @@ use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearthdb_server::security::Security;
 use hearthdb_server::status::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
-use hearthdb_server::status::table_scans;
+use hearthdb_server::status::{search_indexes, table_scans};
 use hearthdb_server::transactions::scheduler::{Scheduler, turns};
 use hearthdb_storage::disk::data_dir::stored_name;
 use prometheus::{IntGauge, Opts};
@@ -96,6 +96,9 @@ pub(super) fn publish_store(
                 }
                 table_scans::TOPIC => {
                     Ok(serde_json::json!(node.hosted.table_scans.list()).to_string().into())
+                }
+                search_indexes::TOPIC => {
+                    Ok(serde_json::json!(node.hosted.search_indexes.list()).to_string().into())
                 }
                 table_scans::STALE_TOPIC => {
                     Ok(node.hosted.table_scans.is_stale().to_string().into())

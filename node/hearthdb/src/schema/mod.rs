@@ -1,7 +1,8 @@
 //! The tables, indexes and backfills that an application declares, and what a start does with them.
 //!
 //! 1. The [`indexes`] are built and each [`backfill`] makes its first pass, in the order of their
-//!    declaration. The setup then runs, and may declare more.
+//!    declaration, and the search indexes catch up meanwhile. The setup then runs, and may
+//!    declare more.
 //! 2. A [`release`] that the cluster has not seen must pass the [`row_check`].
 //! 3. The node records the release and the [`catalog`] of its tables, and serves the application.
 //!
@@ -22,8 +23,10 @@ use std::mem;
 use std::sync::Arc;
 
 use anyhow::anyhow;
+use futures_util::future::join_all;
 use hearthdb_api::tables::{check_prefix, is_inside};
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::search_indexes::SearchDeclaration;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::backend::Declaration;
 use hearthdb_store::schema::{Backfill, TableDeclaration};
@@ -46,6 +49,8 @@ pub(crate) struct Schema {
     /// Each has the prefix of its table.
     pub(crate) annotations: Vec<(String, Annotation)>,
     pub(crate) steps: Vec<Step>,
+    /// The searches that have not been started, or the reasons why they are invalid.
+    pub(crate) searches: Vec<Result<SearchDeclaration, String>>,
     /// The number of steps that have been started.
     started_steps: usize,
 }
@@ -88,6 +93,9 @@ impl Schema {
                 }
             }
         }
+        if let Some(Err(reason)) = self.searches.iter().find(|search| search.is_err()) {
+            return Err(refusal(reason));
+        }
         check_prefixes(&self.tables).map_err(refusal)?;
         catalog::entries(&self.tables, &self.annotations).map(drop).map_err(refusal)
     }
@@ -126,6 +134,7 @@ impl Schema {
         }
         groups.push(builds);
         self.started_steps = self.steps.len();
+        let searches = Vec::from_iter(self.searches.drain(..).flatten().map(|start| start(node)));
         let is_compute_only = node.store.is_compute_only;
         async move {
             if is_compute_only {
@@ -142,6 +151,7 @@ impl Schema {
                     backfill.start().await;
                 }
             }
+            join_all(searches).await;
             Ok(())
         }
     }

@@ -52,6 +52,7 @@ pub fn setup_check(node: &NodeState) -> Option<Check> {
             let store = node.store.get();
             let index = store.and_then(|it| node.hosted.indexes.unready_reason(&it.unchecked_view()));
             let reason = index.or_else(|| node.hosted.table_scans.unready_reason());
+            let reason = reason.or_else(|| node.hosted.search_indexes.unready_reason());
             reason.unwrap_or_else(|| "the application's setup has not finished".to_owned())
         }
     };

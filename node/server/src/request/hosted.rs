@@ -11,6 +11,7 @@ use tokio::runtime::Handle;
 use crate::request::declared_indexes::DeclaredIndexes;
 use crate::status::application_health::ApplicationHealth;
 use crate::status::jobs::Jobs;
+use crate::status::search_indexes::SearchIndexes;
 use crate::status::table_scans::TableScans;
 
 /// The application on this node.
@@ -24,6 +25,7 @@ pub struct HostedApplication {
     pub tables: RwLock<Vec<TableDeclaration>>,
     pub indexes: DeclaredIndexes,
     pub table_scans: TableScans,
+    pub search_indexes: SearchIndexes,
     pub jobs: Jobs,
     /// Its part of the OpenAPI document, set at startup if it has one.
     pub openapi: OnceLock<&'static str>,
@@ -38,6 +40,7 @@ impl HostedApplication {
             health: ApplicationHealth::register(registry)?,
             indexes: DeclaredIndexes::default(),
             table_scans: TableScans::register(registry)?,
+            search_indexes: SearchIndexes::register(registry)?,
             jobs: Jobs::register(registry)?,
             openapi: OnceLock::new(),
         })

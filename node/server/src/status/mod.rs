@@ -6,4 +6,5 @@ pub mod backups;
 pub mod cluster_state;
 pub(crate) mod index_metrics;
 pub mod jobs;
+pub mod search_indexes;
 pub mod table_scans;

@@ -13,6 +13,7 @@ use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
 use hearthdb_raft::RaftStore;
 use parking_lot::Mutex;
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
+use serde::de::DeserializeOwned;
 
 /// The topic of the query that returns a member's [`TableScans::list`] in JSON.
 pub const TOPIC: &str = "table_scans";
@@ -140,12 +141,17 @@ impl TableScans {
 
 /// Returns the scans of all members. One that is unreachable reports none.
 pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
-    let query = |(id, _)| store.query_member(id, TOPIC, Bytes::new(), QUERY_TIMEOUT);
-    let responses = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    let parse = |json: Bytes| serde_json::from_slice::<Vec<TableScan>>(&json).ok();
-    let mut scans = Vec::from_iter(responses.into_iter().flatten().filter_map(parse).flatten());
+    let mut scans: Vec<TableScan> = query_lists(store, TOPIC).await;
     scans.sort_by_cached_key(|scan| (scan.subject(), scan.node.clone()));
     scans
+}
+
+/// Concatenates the JSON arrays with which the members respond to `topic`.
+pub async fn query_lists<T: DeserializeOwned>(store: &RaftStore, topic: &'static str) -> Vec<T> {
+    let query = |(id, _)| store.query_member(id, topic, Bytes::new(), QUERY_TIMEOUT);
+    let responses = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
+    let parse = |json: Bytes| serde_json::from_slice::<Vec<T>>(&json).ok();
+    responses.into_iter().flatten().filter_map(parse).flatten().collect()
 }
 
 /// Returns the prefixes of each member's tables, by its ID. One that is unreachable, or runs release 0.6.0,

@@ -149,7 +149,8 @@ impl LocalStore {
         !self.is_current && self.own_position().is_some_and(|position| position.reads_locally())
     }
 
-    pub(super) fn record_read(&self, revision: u64) {
+    /// Advances the position of the request, if it has one.
+    pub fn record_read(&self, revision: u64) {
         if let Some(position) = self.position() {
             position.record_read(revision);
         }
@@ -226,7 +227,8 @@ impl LocalStore {
         result
     }
 
-    pub(super) async fn caller(&self) -> Result<Caller, Problem> {
+    /// Returns the client of one call.
+    pub async fn caller(&self) -> Result<Caller, Problem> {
         let node = &self.scheduler.node;
         let caller = Caller::upgrade(node, &self.authorization)?;
         if caller.node.store.get().is_some() {

@@ -52,8 +52,25 @@ impl LocalStore {
         read_entries(&caller, request, page).await
     }
 
+    /// Reads a key as of a `revision` that `view` includes, whether or not the caller may.
+    pub async fn get_at(
+        caller: &Caller,
+        view: &View,
+        key: String,
+        revision: u64,
+    ) -> Result<Option<Entry<Bytes>>, Problem> {
+        let mut record = view.pin(&key);
+        if record.as_ref().is_none_or(|record| record.revision > revision) {
+            let request = RangeRequest::new(KeyRange::single(&key));
+            let request = RangeRequest { revision: Some(revision), ..request };
+            let mut page = caller.store().await?.range(view.clone(), request).await?;
+            record = page.records.pop().map(|(_, record)| record);
+        }
+        read_entry(caller, key, record).await
+    }
+
     /// Returns a view in which the caller may read `range`.
-    pub(super) async fn authorized_view(
+    pub async fn authorized_view(
         &self,
         caller: &Caller,
         range: &KeyRange,

@@ -46,9 +46,8 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
         for (position, (field, part)) in definition.fields().zip(parts).enumerate() {
             let names = Vec::from_iter(field.names());
             let stored = probe::<T>(&names);
-            let describe = |reason| {
-                let row_type = type_name::<T>();
-                format!("index {definition}: the field {:?} of {row_type} {reason}", field.path)
+            let describe = |reason: String| {
+                format!("index {definition}: {}", describe_field::<T>(field.path, &reason))
             };
             if let Some(reason) = mismatch(field, &stored, &part) {
                 return Err(describe(reason));
@@ -159,9 +158,40 @@ fn is_opaque(shape: &Shape) -> bool {
     matches!(shape.kind, Kind::Unknown)
 }
 
-/// Returns the reason why a row's field, which is `stored`, cannot be queried by a `part` of the
-/// index's value.
-fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
+/// Fails if `T` is known to lack the field at `path`.
+pub fn check_field_exists<T: DeserializeOwned>(path: &str) -> Result<(), String> {
+    let names = Vec::from_iter(path.split('.'));
+    let reason = if path.contains([':', ',']) || names.contains(&"") {
+        Some("is not a name. Write it like \"address.city\"".to_owned())
+    } else {
+        absence(&probe::<T>(&names))
+    };
+    reason.map_or(Ok(()), |reason| Err(describe_field::<T>(path, &reason)))
+}
+
+/// Fails unless the field at `path` equals a `V` whenever their JSON is equal, and only then.
+pub fn check_equality_field<T: DeserializeOwned, V: DeserializeOwned>(
+    path: &str,
+) -> Result<(), String> {
+    check_field_exists::<T>(path)?;
+    let field = Field { path, cast: None };
+    let stored = probe::<T>(&Vec::from_iter(field.names()));
+    let queried = probe::<V>(&[]);
+    let is_exact = |shape: &Shape| matches!(shape.kind, Kind::Scalar(_) | Kind::Unknown);
+    let reason = if is_exact(&stored) && is_exact(&queried) {
+        mismatch(field, &stored, &queried)
+    } else {
+        Some("must be a string, an integer or a boolean, and be queried as one".to_owned())
+    };
+    reason.map_or(Ok(()), |reason| Err(describe_field::<T>(path, &reason)))
+}
+
+fn describe_field<T>(path: &str, reason: &str) -> String {
+    format!("the field {path:?} of {} {reason}", type_name::<T>())
+}
+
+/// Returns the reason why no row has the field that was probed.
+fn absence(stored: &Shape) -> Option<String> {
     if let Some(name) = stored.alias_of {
         return Some(format!(
             "is an alias, and rows are written with the name {name:?}. Keep the stored name of a \
@@ -169,12 +199,17 @@ fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
         ));
     }
     match &stored.kind {
-        Kind::Missing(fields) => return Some(format!("does not exist. The fields are {fields:?}")),
-        Kind::Unknown => {}
-        kind if !stored.is_found => {
-            return Some(format!("does not exist, because {kind} has no fields"));
-        }
-        _ => {}
+        Kind::Missing(fields) => Some(format!("does not exist. The fields are {fields:?}")),
+        Kind::Unknown => None,
+        kind => (!stored.is_found).then(|| format!("does not exist, because {kind} has no fields")),
+    }
+}
+
+/// Returns the reason why a row's field, which is `stored`, cannot be queried by a `part` of the
+/// index's value.
+fn mismatch(field: Field<'_>, stored: &Shape, part: &Shape) -> Option<String> {
+    if let Some(reason) = absence(stored) {
+        return Some(reason);
     }
     for (verb, kind) in [("is", &stored.kind), ("is queried by", &part.kind)] {
         let rule = match (kind, field.cast) {

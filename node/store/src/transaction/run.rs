@@ -28,7 +28,8 @@ tokio::task_local! {
 impl Store {
     /// Returns the backend, except within a closure. There a read would escape the detection of
     /// conflicts, and a write would be repeated by every attempt and never rolled back.
-    pub(crate) fn backend(&self) -> Result<&Arc<dyn Backend>> {
+    #[doc(hidden)]
+    pub fn backend(&self) -> Result<&Arc<dyn Backend>> {
         if IN_CLOSURE.try_with(|()| ()).is_err() {
             return Ok(&self.0);
         }

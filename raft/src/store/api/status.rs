@@ -140,6 +140,16 @@ impl RaftStore {
         self.disk.free_bytes()
     }
 
+    /// Returns whether less than `storage.disk_free_min` is free on that disk.
+    pub fn is_disk_low(&self) -> bool {
+        self.disk.is_low()
+    }
+
+    /// Returns the path of the data directory, which this store has locked.
+    pub fn data_dir(&self) -> &std::path::Path {
+        self.data_dir.path()
+    }
+
     /// Updates the gauges. Call this before reading them.
     pub fn refresh_metrics(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();

@@ -19,7 +19,7 @@ use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
-use hearthdb_server::status::table_scans;
+use hearthdb_server::status::{search_indexes, table_scans};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::policy::Action;
 
@@ -42,17 +42,21 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
-    let (status, mut table_scans, stale_release_nodes, mut tables) = tokio::join!(
+    let (status, mut table_scans, stale_release_nodes, mut tables, search_indexes) = tokio::join!(
         collect_status(&caller.node),
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
         table_scans::query_declared_tables(store),
+        table_scans::query_lists(store, search_indexes::TOPIC),
     );
     let mut status = status?;
     let may_read =
         |prefix| caller.authorize(Action::Read, "table", &KeyRange::prefix(prefix)).is_ok();
     // A scan counts rows and may name them, so it requires access to the whole table.
     table_scans.retain(|scan| may_read(scan.table.clone()));
+    status.search_indexes = search_indexes;
+    status.search_indexes.retain(|index| may_read(index.table.clone()));
+    status.search_indexes.sort_by(|a, b| (&a.name, &a.node).cmp(&(&b.name, &b.node)));
     // The error of a closure may quote any table that it has read.
     if !may_read(String::new()) {
         let backfills = table_scans.iter_mut().filter(|scan| scan.backfill.is_some());
@@ -119,6 +123,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         schedules: node.hosted.jobs.schedules.lock().clone(),
         unready_indexes: Vec::new(),
         table_scans: Vec::new(),
+        search_indexes: Vec::new(),
         stale_release_nodes: Vec::new(),
         members: reports
             .into_iter()

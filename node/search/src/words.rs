@@ -1,0 +1,113 @@
+//! Splits text into words. Rows, queries and highlights all use this, so they always agree.
+
+use std::ops::Range;
+
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
+
+/// Raise this whenever a text gets other words. Every index is then rebuilt.
+const VERSION: u32 = 1;
+
+#[derive(Debug)]
+pub(crate) struct Word {
+    /// Lower-case letters, digits and marks.
+    pub(crate) text: String,
+    /// The bytes of the original.
+    pub(crate) range: Range<usize>,
+}
+
+/// Returns everything that the words of a text depend on.
+pub(crate) fn version() -> String {
+    format!("{VERSION} {:?} {:?}", char::UNICODE_VERSION, unicode_normalization::UNICODE_VERSION)
+}
+
+/// Returns the words of `text`: `Straße, café` has `strasse` and `cafe`.
+pub(crate) fn words(text: &str) -> Vec<Word> {
+    let mut words = Vec::new();
+    for_each_word(text, |word| words.push(word));
+    words
+}
+
+/// Like [`words`], without the memory for all of them.
+pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
+    let mut finish = |word: Option<Word>| {
+        let Some(mut word) = word else { return };
+        if !word.text.is_ascii() {
+            // This sorts the marks of each letter.
+            word.text = word.text.nfkd().collect();
+        }
+        visit(word);
+    };
+    let mut current = None::<Word>;
+    // Whether the current word is a character of a script without spaces.
+    let mut is_complete = false;
+    for (start, original) in text.char_indices() {
+        let end = start + original.len_utf8();
+        let mut append = |character: char| {
+            if character.is_ascii() || !is_combining_mark(character) {
+                if is_complete || is_unspaced(character) || !character.is_alphanumeric() {
+                    finish(current.take());
+                }
+                is_complete = is_unspaced(character);
+                if character.is_alphanumeric() {
+                    current.get_or_insert(Word { text: String::new(), range: start..end });
+                }
+            }
+            if let Some(word) = &mut current {
+                word.text.extend(Some(character).filter(|it| !is_ignored(*it)));
+                word.range.end = end;
+            }
+        };
+        if original.is_ascii() {
+            append(original.to_ascii_lowercase());
+        } else if original != SOFT_HYPHEN {
+            original.nfkd().flat_map(fold_case).nfkd().for_each(append);
+        }
+    }
+    finish(current);
+}
+
+const SOFT_HYPHEN: char = '\u{ad}';
+
+/// Only the detour through upper case turns `ß` into `ss`, and `ς` into `σ`.
+fn fold_case(character: char) -> impl Iterator<Item = char> {
+    let kept = Some(character).filter(|it| !is_ignored(*it));
+    let upper = kept.into_iter().flat_map(char::to_lowercase).flat_map(char::to_uppercase);
+    upper.flat_map(char::to_lowercase).chain(kept.xor(Some(character)))
+}
+
+/// Returns whether a mark is an accent, or only selects a glyph. The others are vowels, as in Hindi.
+fn is_ignored(mark: char) -> bool {
+    matches!(mark, '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}')
+}
+
+/// Returns whether the script has no spaces, so that each character counts as a word.
+fn is_unspaced(character: char) -> bool {
+    matches!(
+        character,
+        // Thai and Lao, Myanmar, Khmer
+        '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}'
+        // Kana, and Chinese characters
+        | '\u{3005}'..='\u{30ff}' | '\u{31f0}'..='\u{31ff}'
+        | '\u{3400}'..='\u{9fff}' | '\u{f900}'..='\u{faff}' | '\u{20000}'..='\u{3ffff}'
+    )
+}
+
+#[test]
+fn splits_and_folds() {
+    for (text, expected) in [
+        ("Raft's log_entry, v1.2", "raft s log entry v1 2"),
+        ("Straße STRAẞE ΟΔΌΣ οδός İstanbul", "strasse strasse οδοσ οδοσ istanbul"),
+        ("café cafe\u{301} ﬁn Ｒａｆｔ hy\u{ad}phen", "cafe cafe fin raft hyphen"),
+        ("ᾳ α\u{345}", "α α"),
+        ("東京タワーto京", "東 京 タ ワ ー to 京"),
+        ("が か", "か\u{3099} か"),
+        ("काम कम", "काम कम"),
+        ("น้ำ", "น้\u{e4d} า"),
+        ("ب\u{651}\u{64e} ب\u{64e}\u{651}", "ب\u{64e}\u{651} ب\u{64e}\u{651}"),
+        ("\u{301} ❤\u{fe0f} \0 ¶", ""),
+    ] {
+        let found = Vec::from_iter(words(text).into_iter().map(|word| word.text));
+        assert_eq!(found.join(" "), expected);
+    }
+}
