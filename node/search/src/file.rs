@@ -3,6 +3,7 @@
 //! A transaction changes the rows and their revision together. A power loss may undo the latest ones, which
 //! the watch then supplies again.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -135,18 +136,19 @@ impl Writer {
             connection.execute_batch("BEGIN")?;
         }
         let columns = column_names(definition);
-        let values = ", ?".repeat(definition.fields.len());
         let prepare = |sql: &str| connection.prepare(sql);
         let mut find_scope = prepare("SELECT id FROM scopes WHERE value = ?")?;
         let mut find_row = prepare("SELECT id, scope_id FROM rows WHERE key = ?")?;
         let mut find_words = prepare(&format!("SELECT {columns} FROM words WHERE rowid = ?"))?;
         let mut insert_row = prepare("INSERT INTO rows (key, scope_id) VALUES (?, ?)")?;
-        let mut insert_words =
-            prepare(&format!("INSERT INTO words (rowid, {columns}) VALUES (?{values})"))?;
         let mut delete_row = prepare("DELETE FROM rows WHERE id = ?")?;
-        let mut delete_words = prepare("DELETE FROM words WHERE rowid = ?")?;
         let mut vacated_scopes = Vec::new();
-        for (key, json) in changes {
+        let mut deleted_ids = Vec::new();
+        let mut inserted_words = Vec::new();
+        // Only the last change of a key counts.
+        let mut last_changes = BTreeMap::new();
+        last_changes.extend(changes.iter().map(|(key, json)| (key, json)));
+        for (key, json) in last_changes {
             let json = json.as_deref();
             let row = json.filter(|_| str::from_utf8(key).is_ok());
             let row = row.and_then(|json| serde_json::from_slice::<Value>(json).ok());
@@ -174,7 +176,7 @@ impl Writer {
                     continue;
                 }
                 delete_row.execute([id])?;
-                delete_words.execute([id])?;
+                deleted_ids.push(id);
                 vacated_scopes.extend(old_scope_id.filter(|old| Some(*old) != scope_id));
                 size.rows -= 1;
                 size.skipped_rows -= u64::from(old_scope_id.is_none());
@@ -186,8 +188,7 @@ impl Writer {
             let id = insert_row.insert(params![&**key, scope_id])?;
             size.rows += 1;
             if scope_id.is_some() {
-                let words = words.into_iter().map(SqlValue::Text);
-                insert_words.execute(params_from_iter([id.into()].into_iter().chain(words)))?;
+                inserted_words.push((id, words));
             } else {
                 size.skipped_rows += 1;
                 if size.skipped_rows <= LOGGED_ROWS_MAX {
@@ -199,6 +200,7 @@ impl Writer {
                 }
             }
         }
+        replace_words(connection, definition, deleted_ids, inserted_words)?;
         vacated_scopes.sort_unstable();
         vacated_scopes.dedup();
         for id in vacated_scopes {
@@ -227,6 +229,29 @@ impl Writer {
         self.size.disk_bytes = read_disk_bytes(&self.connection)? + log_bytes;
         Ok(())
     }
+}
+
+/// FTS5 writes a new segment whenever the ID decreases, so this deletes in order and then inserts in order.
+fn replace_words(
+    connection: &Connection,
+    definition: &Definition,
+    mut deleted_ids: Vec<i64>,
+    inserted_words: Vec<(i64, Vec<String>)>,
+) -> rusqlite::Result<()> {
+    let mut delete = connection.prepare("DELETE FROM words WHERE rowid = ?")?;
+    deleted_ids.sort_unstable();
+    for id in deleted_ids {
+        delete.execute([id])?;
+    }
+    let columns = column_names(definition);
+    let values = ", ?".repeat(definition.fields.len());
+    let mut insert =
+        connection.prepare(&format!("INSERT INTO words (rowid, {columns}) VALUES (?{values})"))?;
+    for (id, words) in inserted_words {
+        let words = words.into_iter().map(SqlValue::Text);
+        insert.execute(params_from_iter([id.into()].into_iter().chain(words)))?;
+    }
+    Ok(())
 }
 
 /// Opens a connection for [`find`] or [`verify`].
