@@ -5,17 +5,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
-use axum::extract::{ConnectInfo, Path};
+use axum::extract::{ConnectInfo, Path, Query};
 use axum::http::{StatusCode, Uri};
 use axum::response::{Html, Redirect, Response};
 use axum::routing::{delete, get, post};
 use axum::{Form, Json, Router};
 use futures_util::StreamExt;
-use hearth::{App, Code, Error, Event, Events, Key, Once, Result, Role, Store, Table};
-use serde::Deserialize;
-use serde_json::json;
+use hearth::{App, Code, Error, Event, Events, Key, Once, Result, Role, Search, Store, Table};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 const LINKS: Table<String> = Table::new("links/");
+/// The links that have a title, and so can be found.
+const LISTINGS: Table<Listing> = Table::new("listings/");
+const TEXT: Search<Listing> = Search::new(LISTINGS, &["title", "url"]);
 /// The clicks of each link. They expire just after it.
 const CLICKS: Table<i64> = Table::new("clicks/");
 /// The links that each client has tried to create in the current minute.
@@ -25,8 +28,6 @@ const TOP: Key<Vec<(String, i64)>> = Key::new("top");
 
 const ATTEMPTS_MAX: i64 = 10;
 const MINUTE: Duration = Duration::from_secs(60);
-const PAGE: &str = r#"<form method="post" action="/links"><input name="name" placeholder="name">
-<input name="url" placeholder="https://…"> <button>Shorten</button></form>"#;
 
 // With glibc's allocator, lasting load can double the memory.
 #[global_allocator]
@@ -38,21 +39,38 @@ fn main() -> ExitCode {
 
 fn app() -> App {
     let router = Router::new()
-        .route("/", get(Html(PAGE)))
+        .route("/", get(Html(include_str!("index.html"))))
         .route("/links", post(create))
         .route("/links/{name}", delete(remove).route_layer(Role::Write))
         .route("/go/{name}", get(follow))
+        .route("/search", get(search))
         .route("/top", get(top))
         .route("/feed", get(feed));
-    App::new("link-shortener", env!("CARGO_PKG_VERSION")).serve(router).singleton("rank", rank)
+    App::new("link-shortener", env!("CARGO_PKG_VERSION"))
+        .search(TEXT)
+        .serve(router)
+        .singleton("rank", rank)
 }
 
 #[derive(Deserialize)]
 struct NewLink {
     name: String,
     url: String,
+    #[serde(default)]
+    title: String,
     /// The lifetime of the link. The default is 30 days.
     seconds: Option<u64>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Listing {
+    title: String,
+    url: String,
+}
+
+#[derive(Deserialize)]
+struct SearchParameters {
+    q: String,
 }
 
 /// A client that repeats its request with an `Idempotency-Key` gets the first response, not a 409.
@@ -81,6 +99,10 @@ async fn create(
         let is_free = tx.get(LINKS.key(&link.name)).await?.is_none();
         if is_free {
             tx.insert(LINKS.key(&link.name), &link.url).ttl(ttl);
+            if !link.title.is_empty() {
+                let listing = Listing { title: link.title.clone(), url: link.url.clone() };
+                tx.put(LISTINGS.key(&link.name), &listing).ttl(ttl);
+            }
             // If the counter expired first, a click would bring it back without a TTL.
             tx.put(CLICKS.key(&link.name), &0).ttl(ttl.saturating_add(Duration::from_secs(1)));
         }
@@ -108,10 +130,21 @@ async fn remove(store: Store, Path(name): Path<String>) -> Result<StatusCode> {
     store
         .transact(async |tx| {
             tx.delete(LINKS.key(&name));
+            tx.delete(LISTINGS.key(&name));
             tx.delete(CLICKS.key(&name));
             Ok(StatusCode::NO_CONTENT)
         })
         .await
+}
+
+async fn search(store: Store, Query(search): Query<SearchParameters>) -> Result<Json<Value>> {
+    let hits = TEXT.find(&store, &search.q).as_you_type().await?;
+    let results = hits.iter().map(|hit| {
+        let title = hits.highlight(&hit.value.title);
+        let url = hits.highlight(&hit.value.url);
+        json!({"name": hit.name, "title": title, "url": url})
+    });
+    Ok(Json(results.collect()))
 }
 
 async fn top(store: Store) -> Result<Json<Vec<(String, i64)>>> {

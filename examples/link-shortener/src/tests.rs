@@ -74,3 +74,16 @@ async fn ranking_survives_the_loss_of_any_node() -> Result<(), BoxError> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn search_finds_a_listed_link_on_another_node() -> Result<(), BoxError> {
+    let cluster = Cluster::start(3, app).await?;
+    let form = [("name", "a"), ("url", "https://example.com/"), ("title", "Le Café")];
+    client().post(cluster.url(0) + "/links").send_form(form)?;
+    create(&cluster, 0, "unlisted", "600");
+    let mut response = client().get(cluster.url(1) + "/search?q=example+caf").call()?;
+    let hits: Value = serde_json::from_str(&response.body_mut().read_to_string()?)?;
+    assert_eq!(hits[0]["title"][1], json!({"text": "Café", "is_match": true}));
+    assert_eq!(hits[1], Value::Null);
+    Ok(())
+}
