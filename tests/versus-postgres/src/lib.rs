@@ -44,6 +44,24 @@ pub struct PageRow {
     pub author_name: String,
 }
 
+/// A row of the command `search`.
+#[derive(Serialize, Deserialize)]
+pub struct Document {
+    pub id: i64,
+    pub scope: i64,
+    pub title: String,
+    pub body: String,
+}
+
+#[derive(Deserialize)]
+pub struct SearchParameters {
+    pub q: String,
+    pub scope: Option<i64>,
+    /// Whether `q` is one word, which is a prefix.
+    #[serde(default)]
+    pub is_prefix: bool,
+}
+
 /// The sums that show whether every acknowledged write was applied once.
 #[derive(Serialize)]
 pub struct Totals {

@@ -2,18 +2,20 @@
 
 use std::process::ExitCode;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures_util::TryStreamExt;
 use hearth::{
-    App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Store, Table, Transaction,
+    App, Code, Error, Index, Job, Key, LocalReads, Once, Queue, Result, Search, Store, Table,
+    Transaction,
 };
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinSet;
 use versus_postgres::{
-    PAGE_ROWS, PageRow, Post, SEED_BALANCE, SEED_POSTS, TOPICS, Totals, USERS, new_id,
+    Document, PAGE_ROWS, PageRow, Post, SEED_BALANCE, SEED_POSTS, SearchParameters, TOPICS, Totals,
+    USERS, new_id,
 };
 
 const AUTHORS: Table<String, i64> = Table::new("authors/");
@@ -22,6 +24,11 @@ const BY_SLUG: Index<Post, i64, String> = POSTS.unique(&["slug"]);
 const BY_TOPIC: Index<Post, i64, i64> = POSTS.index(&["topic"]);
 const ACCOUNTS: Table<i64, i64> = Table::new("accounts/");
 const HOT: Key<i64> = Key::new("hot");
+
+const DOCUMENTS: Table<Document, i64> = Table::new("documents/");
+const TEXT: Search<Document, i64> = Search::new(DOCUMENTS, &["title", "body"]);
+const SCOPED_TEXT: Search<Document, i64, i64> =
+    Search::new(DOCUMENTS, &["title", "body"]).scoped_by("scope");
 
 // Purchases are only counted for each buyer, so that the data does not grow with time.
 const PURCHASED: Table<i64, i64> = Table::new("purchased/");
@@ -56,6 +63,8 @@ pub fn main() -> ExitCode {
         .route("/hot", post(hot))
         .route("/hot-add", post(hot_add))
         .route("/purchase/{buyer}", post(purchase))
+        .route("/documents", post(put_documents))
+        .route("/search", get(search))
         .route("/seed/users", post(seed_users))
         .route("/seed/posts/{start}/{end}", post(seed_posts))
         .route("/totals", get(totals))
@@ -66,6 +75,11 @@ pub fn main() -> ExitCode {
     // The other services have no worker, so only the endurance run starts one.
     if std::env::var_os("VERSUS_WORKER").is_some() {
         app = app.worker(CONFIRMATIONS, 256, confirm);
+    }
+    match std::env::var("VERSUS_SEARCH").as_deref() {
+        Ok("table") => app = app.search(TEXT),
+        Ok("scope") => app = app.search(SCOPED_TEXT),
+        _ => {}
     }
     if let Ok(tag) = std::env::var("VERSUS_BACKFILL") {
         let tag = &*tag.leak();
@@ -232,4 +246,22 @@ async fn purchase_totals(store: Store) -> Result<Json<(i64, i64)>> {
 
 async fn sum(store: &Store, table: Table<i64, i64>) -> Result<i64> {
     Ok(store.list(table).await?.iter().map(|entry| entry.value).sum())
+}
+
+async fn put_documents(store: Store, Json(documents): Json<Vec<Document>>) -> Result<()> {
+    store
+        .transact(async |tx| {
+            documents.iter().for_each(|it| _ = tx.put(DOCUMENTS.key(it.id), it));
+            Ok(())
+        })
+        .await
+}
+
+async fn search(
+    store: Store,
+    Query(search): Query<SearchParameters>,
+) -> Result<Json<Vec<Document>>> {
+    let find = search.scope.map_or(TEXT, |scope| SCOPED_TEXT.within(scope)).find(&store, &search.q);
+    let hits = if search.is_prefix { find.as_you_type() } else { find }.await?;
+    Ok(Json(hits.into_iter().map(|hit| hit.value).collect()))
 }

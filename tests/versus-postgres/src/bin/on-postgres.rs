@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Query, State};
 use axum::http::StatusCode;
 use axum::response::sse::Event;
 use axum::response::{IntoResponse, Response, Sse};
@@ -15,8 +15,8 @@ use tokio::sync::watch;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{AsyncMessage, NoTls, Row};
 use versus_postgres::{
-    BODY_BYTES, BoxError, PageRow, Post, SEED_AUTHORS, SEED_BALANCE, SEED_POSTS, TOPICS, Totals,
-    USERS, new_id, serve,
+    BODY_BYTES, BoxError, Document, PageRow, Post, SEED_AUTHORS, SEED_BALANCE, SEED_POSTS,
+    SearchParameters, TOPICS, Totals, USERS, new_id, serve,
 };
 
 const SCHEMA: &str = "
@@ -63,6 +63,8 @@ async fn main() -> Result<(), BoxError> {
         .route("/hot-add", post(hot_add))
         .route("/age", put(append_age))
         .route("/age/{name}", get(list_ages))
+        .route("/documents", post(put_documents))
+        .route("/search", get(search))
         .route("/seed", post(seed))
         .route("/totals", get(totals))
         .with_state(pool(primary)?);
@@ -171,6 +173,35 @@ async fn list_ages(db: Db, Path(name): Path<String>) -> Result<Response> {
     let rows = query(db, "select age from age where name = $1 order by id", &[&name]).await?;
     let ages = Vec::from_iter(rows.iter().map(|row| (&name, row.get::<_, i16>(0))));
     Ok(Json(ages).into_response())
+}
+
+async fn put_documents(db: Db, Json(documents): Json<Vec<Document>>) -> Result<()> {
+    let sql = "insert into document (id, scope, title, body)
+        select * from json_to_recordset($1::text::json) as (id bigint, scope bigint, title text, body text)
+        on conflict (id) do update set title = excluded.title, body = excluded.body";
+    query(db, sql, &[&serde_json::to_string(&documents)?]).await?;
+    Ok(())
+}
+
+/// `search.py` creates the table and its index.
+async fn search(db: Db, Query(search): Query<SearchParameters>) -> Result<Json<Vec<Document>>> {
+    let text = match search.is_prefix {
+        true => "to_tsquery('simple', $1 || ':*')",
+        false => "websearch_to_tsquery('simple', $1)",
+    };
+    let scope = if search.scope.is_some() { "scope = $2" } else { "$2::bigint is null" };
+    let sql = format!(
+        "select id, scope, title, body from document, {text} as query
+        where {scope} and words @@ query order by ts_rank(words, query) desc, id limit 20"
+    );
+    let rows = query(db, &sql, &[&search.q, &search.scope]).await?;
+    let document = |row: &Row| Document {
+        id: row.get(0),
+        scope: row.get(1),
+        title: row.get(2),
+        body: row.get(3),
+    };
+    Ok(Json(rows.iter().map(document).collect()))
 }
 
 async fn seed(db: Db) -> Result<()> {
