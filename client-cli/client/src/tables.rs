@@ -54,7 +54,7 @@ impl Client {
     }
 
     /// Tells whether each of up to 1,000 rows, in up to 4 MiB, has the types of the table with this `prefix`,
-    /// and whether the node's application can read it. Writes nothing. Needs nodes after 0.6.0.
+    /// and whether the node's application can read it. Writes nothing. Needs nodes of 0.7.0 or later.
     pub async fn check_rows(
         &self,
         prefix: &str,
