@@ -192,10 +192,14 @@ impl Writer {
             } else {
                 size.skipped_rows += 1;
                 if size.skipped_rows <= LOGGED_ROWS_MAX {
+                    let reason = match row {
+                        Some(_) => "its scope is not a string, an integer or a boolean",
+                        None => "it is not JSON",
+                    };
                     tracing::warn!(
                         index = %definition,
                         key = %key.to_string_lossy(),
-                        "no search finds this row, because it is not JSON or has no scope"
+                        "no search finds this row, because {reason}"
                     );
                 }
             }
