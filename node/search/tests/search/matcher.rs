@@ -48,7 +48,7 @@ pub async fn write_rows(store: &Store, random: &mut StdRng, transactions: usize)
             for (key, note, kind) in &changes {
                 match kind {
                     0 => tx.delete(key),
-                    1 => _ = tx.put(key, note).ttl(TTL),
+                    1 => tx.put(key, note).ttl(TTL),
                     _ => _ = tx.put(key, note),
                 }
             }
