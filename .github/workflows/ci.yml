@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # `.ci/checks/scripts` verifies that these include every required step of .ci/run.
+        # `.ci/checks/scripts` verifies that these include every required and acceptance step of .ci/run.
         include:
           - {name: static, steps: format features dependencies install scripts links kubernetes lint docs}
           - {name: test, steps: test simulation}
