@@ -60,6 +60,18 @@ async fn wait_purged(client: &Client, index: u64) -> Result<()> {
     .await
 }
 
+/// Returns the index of a checkpoint after which too few commands follow to cause another.
+async fn settle_checkpoints(client: &Client) -> Result<u64> {
+    let before = client.metric("hearth_raft_last_log_index").await?;
+    put(client, 0..8, 10).await?;
+    wait::until(WAIT_TIMEOUT, "a checkpoint is written", async || {
+        let index = client.metric("hearth_raft_snapshot_index").await?;
+        ensure!(index > before, "{index}, expected more than {before}");
+        Ok(index)
+    })
+    .await
+}
+
 /// A follower that was paused while receiving a snapshot.
 struct SnapshotReceiver {
     leader: usize,
@@ -69,6 +81,8 @@ struct SnapshotReceiver {
     incoming: PathBuf,
     /// The leader's term.
     term: u64,
+    /// The leader's checkpoint before the follower started.
+    checkpoint_index: u64,
 }
 
 impl SnapshotReceiver {
@@ -83,6 +97,7 @@ impl SnapshotReceiver {
             put(&leader_client, first..first + 8, VALUE_BYTES).await?;
         }
         wait_purged(&leader_client, last_index_at_kill).await?;
+        let checkpoint_index = settle_checkpoints(&leader_client).await?;
 
         let receiver = Self {
             leader,
@@ -90,6 +105,7 @@ impl SnapshotReceiver {
             other_follower: other,
             incoming: incoming_directory(&cluster.node(node).data_dir),
             term: leader_client.metric("hearth_raft_term").await?,
+            checkpoint_index,
         };
         let delay = [(cluster.node(node).name.clone(), TRANSFER_DELAY)];
         cluster.network().unwrap().set_delays(delay);
@@ -109,7 +125,8 @@ impl SnapshotReceiver {
 /// purged their logs past the snapshot. Then resumes the follower and waits until it catches up.
 ///
 /// Returns `None` if the attempt is inconclusive: the pause took too long, the leader had not heard
-/// from the follower beforehand, or a new leader was elected and started its own snapshot.
+/// from the follower beforehand, it could purge past the snapshot before it did, or a new leader was
+/// elected and started its own snapshot.
 async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObservation>> {
     let receiver = SnapshotReceiver::pause_in_transfer(cluster).await?;
     let SnapshotReceiver { leader, follower: node, other_follower: other, term, .. } = receiver;
@@ -117,6 +134,8 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
     let (leader_client, other_client) = (&clients[leader], &clients[other]);
     let paused_at = Instant::now();
     let last = leader_client.metric("hearth_raft_last_log_index").await?;
+    let has_same_checkpoint =
+        leader_client.metric("hearth_raft_snapshot_index").await? == receiver.checkpoint_index;
     // Exceed the smallest catch-up limit.
     for _ in 0..2 {
         put(leader_client, 0..8, 10_000).await?;
@@ -143,7 +162,7 @@ async fn try_pause_receiver(cluster: &mut Cluster) -> Result<Option<PauseObserva
     cluster.wait_converged().await?;
     let installs = clients[node].metric("hearth_raft_snapshot_installs_total").await?;
     let is_same_term = leader_client.metric("hearth_raft_term").await? == term;
-    Ok((is_conclusive && is_same_term).then_some(PauseObservation {
+    Ok((is_conclusive && has_same_checkpoint && is_same_term).then_some(PauseObservation {
         last_index: last,
         purged_index: purged,
         installs,
