@@ -1,4 +1,4 @@
-//! What a node does with the files that it finds, or cannot write.
+//! Tests the recovery of an index from a stale or damaged file, a failed write and a power loss.
 
 use std::fs;
 use std::net::SocketAddr;
