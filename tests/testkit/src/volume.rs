@@ -106,6 +106,18 @@ impl Volume {
         }
     }
 
+    /// Resizes a tmpfs so that about `remaining_bytes` bytes are free. A filler grows and shrinks
+    /// gradually, whereas this shows a node no free space but the old and the new.
+    ///
+    /// # Errors
+    /// `statvfs` or `mount` fails.
+    pub fn resize_leaving(&self, remaining_bytes: u64) -> Result<()> {
+        let stat = rustix::fs::statvfs(&self.path)?;
+        let used_bytes = (stat.f_blocks - stat.f_bfree) * stat.f_frsize;
+        let options = format!("remount,size={}", used_bytes + remaining_bytes);
+        run("mount", [OsStr::new("-o"), options.as_ref(), self.path.as_ref()])
+    }
+
     /// Frees the space used by [`Volume::fill_leaving`].
     ///
     /// # Errors

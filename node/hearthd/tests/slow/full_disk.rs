@@ -178,7 +178,8 @@ async fn compaction_takes_only_the_history_that_the_disk_cannot_keep() {
     let volume = cluster.node(0).volume.as_ref().unwrap();
     // Returns the size of the history once the leader has had several chances to compact it again.
     let settle = async |free_bytes: u64, bytes_max: u64| {
-        volume.fill_leaving(free_bytes).unwrap();
+        // A filler would pass through smaller shortages, which a compaction does end.
+        volume.resize_leaving(free_bytes).unwrap();
         client.wait_metric("hearth_history_bytes", |bytes| bytes <= bytes_max).await;
         tokio::time::sleep(Duration::from_secs(3)).await;
         client.metric("hearth_history_bytes").await.unwrap()
@@ -189,7 +190,6 @@ async fn compaction_takes_only_the_history_that_the_disk_cannot_keep() {
 
     // The history may take three quarters of the space, and a compaction leaves 7/8 of that.
     let limit = (all + 4 * MIB) / 4 * 3;
-    volume.remove_filler().unwrap();
     let rest = settle(FREE_MIN + 4 * MIB, limit).await;
     assert!(rest > limit / 4 * 3, "{rest} bytes remain under a limit of {limit}");
 
