@@ -1,5 +1,6 @@
 //! The programs under test.
 
+use std::env;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -19,7 +20,7 @@ pub fn use_hearthd(program: &Path) -> Result<()> {
 }
 
 /// Returns the path of the server under test: the variable `HEARTHD` if it is set, or else the one
-/// that Cargo built with the running executable.
+/// that Cargo built for the running test, or else the one beside the running program.
 ///
 /// # Errors
 /// Fails if the file does not exist.
@@ -27,19 +28,25 @@ pub fn hearthd() -> Result<&'static Path> {
     if let Some(program) = HEARTHD.get() {
         return Ok(program);
     }
-    let program = match std::env::var_os("HEARTHD") {
+    let program = match ["HEARTHD", "CARGO_BIN_EXE_hearthd"].into_iter().find_map(env::var_os) {
         Some(program) => PathBuf::from(program),
-        None => {
-            let mut directory = std::env::current_exe().context("locate the running executable")?;
-            directory.pop();
-            if directory.ends_with("deps") {
-                directory.pop();
-            }
-            directory.join("hearthd")
-        }
+        None => env::current_exe().context("locate this executable")?.with_file_name("hearthd"),
     };
     let program = locate(&program)?;
     Ok(HEARTHD.get_or_init(|| program))
+}
+
+/// Returns the path of the `hearth` CLI for a test outside the package `hearthd`, to which Cargo
+/// names no program. `target_tmpdir` is the test's `CARGO_TARGET_TMPDIR`.
+///
+/// # Errors
+/// Fails if the file does not exist.
+pub fn hearth_in_target(target_tmpdir: &str) -> Result<PathBuf> {
+    let profile = if cfg!(debug_assertions) { "debug" } else { "release" };
+    match env::var_os("HEARTHD") {
+        Some(_) => hearth(),
+        None => locate(&Path::new(target_tmpdir).with_file_name(profile).join("hearth")),
+    }
 }
 
 /// Returns the path of the `hearth` CLI, which is next to [`hearthd`].

@@ -67,7 +67,8 @@ async fn names(store: &Store, text: &str) -> hearth::Result<Vec<u64>> {
 
 /// Runs the CLI, and returns its output.
 async fn run_cli(cluster: &Cluster, arguments: &str) -> String {
-    let mut command = tokio::process::Command::new(hearthdb_testkit::binary::hearth().unwrap());
+    let program = hearthdb_testkit::binary::hearth_in_target(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut command = tokio::process::Command::new(program);
     command.args(["--endpoints", &cluster.api_url(0)]).args(arguments.split(' '));
     // A revert leaves a file.
     let directory = tempfile::tempdir().unwrap();
