@@ -7,7 +7,7 @@ use std::time::Duration;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::extract::{ConnectInfo, Path, Query};
 use axum::http::{StatusCode, Uri};
-use axum::response::{Html, Redirect, Response};
+use axum::response::{Html, IntoResponse, Response};
 use axum::routing::{delete, get, post};
 use axum::{Form, Json, Router};
 use futures_util::StreamExt;
@@ -115,13 +115,14 @@ async fn create(
 }
 
 /// A load balancer may repeat a GET after a crash, so a click can count twice.
-async fn follow(store: Store, Path(name): Path<String>) -> Result<Redirect> {
+async fn follow(store: Store, Path(name): Path<String>) -> Result<impl IntoResponse> {
     store
         .transact(async |tx| {
             let url = tx.get(LINKS.key(&name)).await?.ok_or_else(Error::not_found)?;
             // Unlike a get and a put, this does not conflict with other clicks. It keeps the TTL.
             tx.add(CLICKS.key(&name), 1);
-            Ok(Redirect::temporary(&url))
+            // axum's `Redirect` refuses a URL that is not ASCII.
+            Ok((StatusCode::TEMPORARY_REDIRECT, [("location", url.into_bytes())]))
         })
         .await
 }

@@ -42,6 +42,15 @@ async fn links_work_on_every_node_until_they_expire() -> Result<(), BoxError> {
 }
 
 #[tokio::test]
+async fn url_beyond_ascii_is_served() -> Result<(), BoxError> {
+    let (cluster, url) = (Cluster::start(1, app).await?, "https://example.com/Köln");
+    client().post(cluster.url(0) + "/links").send_form([("name", "a"), ("url", url)])?;
+    let response = client().get(cluster.url(0) + "/go/a").call()?;
+    assert_eq!(response.headers()["location"], url.as_bytes());
+    Ok(())
+}
+
+#[tokio::test]
 async fn rate_limit_covers_all_nodes() -> Result<(), BoxError> {
     let cluster = Cluster::start(3, app).await?;
     let statuses = Vec::from_iter((0..11).map(|n| create(&cluster, n % 3, &n.to_string(), "600")));

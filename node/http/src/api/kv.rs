@@ -199,8 +199,8 @@ pub async fn get(
         "" => CONTENT_TYPE_DEFAULT,
         stored => stored,
     };
-    // The media type was validated as a header value when it was written.
-    let content_type = HeaderValue::from_str(content_type)
+    // Unlike `from_str`, this accepts text beyond ASCII, which the store itself does not refuse.
+    let content_type = HeaderValue::from_bytes(content_type.as_bytes())
         .unwrap_or_else(|_| HeaderValue::from_static(CONTENT_TYPE_DEFAULT));
     headers.insert(CONTENT_TYPE, content_type);
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
