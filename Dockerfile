@@ -11,7 +11,7 @@ ARG PROFILE=release
 
 # Reduces the workspace to its manifests and an empty file for each crate root. This stage runs
 # after every change, but its output stays the same, so the next stage comes from the cache.
-FROM rust:1.95-slim-trixie AS skeleton
+FROM rust:1.100-slim-trixie AS skeleton
 WORKDIR /src
 COPY . .
 RUN mkdir /skeleton \
@@ -23,7 +23,7 @@ RUN mkdir /skeleton \
  && find . -name Cargo.toml -exec cp --parents -t /skeleton {} + \
  && cp --parents -r Cargo.lock .cargo /skeleton
 
-FROM rust:1.95-slim-trixie AS dependencies
+FROM rust:1.100-slim-trixie AS dependencies
 WORKDIR /src
 # jemalloc is built with make.
 RUN apt-get update && apt-get install -y --no-install-recommends make && rm -rf /var/lib/apt/lists/*

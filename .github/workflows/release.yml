@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v5
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - run: .ci/release notes "$GITHUB_REF_NAME"
       - run: .ci/release build
       - run: .ci/checks/package target/archives

@@ -36,7 +36,7 @@ jobs:
         with:
           # The upgrade check builds an earlier commit.
           fetch-depth: 0
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/setup
       - run: .ci/soak ${{ matrix.step }}

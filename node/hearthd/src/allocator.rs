@@ -18,16 +18,14 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 /// jemalloc's settings. The `_RJEM_MALLOC_CONF` environment variable overrides them.
 ///
 /// - `narenas_ratio:1`: arenas per available CPU. The default is four.
-/// - `tcache_max`, `tcache_nslots_small_max`: size of the largest blocks in each thread's cache,
-///   and the number of cached blocks. The defaults, 32 KiB and 200, cost half a megabyte more with
-///   a node's twenty threads. hyper allocates 8 KiB per request.
+/// - `tcache_max`: size of the largest blocks in each thread's cache. The default, 32 KiB, costs
+///   memory in each of a node's twenty threads. hyper allocates 8 KiB per request.
 /// - `dirty_decay_ms`, `muzzy_decay_ms`: delay before freed pages are returned to the kernel. The
 ///   default is ten times as long. A delay of zero would increase the cost of starting with a
 ///   million keys by a third.
 #[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static SETTINGS: &[u8] = b"narenas_ratio:1,tcache_max:8192,tcache_nslots_small_max:100,\
-    dirty_decay_ms:1000,muzzy_decay_ms:0\0";
+pub static SETTINGS: &[u8] = b"narenas_ratio:1,tcache_max:8192,dirty_decay_ms:1000,muzzy_decay_ms:0\0";
 
 /// The control that purges the free pages of all arenas. `4096` is `MALLCTL_ARENAS_ALL`.
 const PURGE: &CStr = c"arena.4096.purge";

@@ -6,10 +6,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
-    INodeNo, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request, TimeOrNow,
-    WriteFlags,
+    Errno, FallocateFlags, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation,
+    INodeNo, LockOwner, Mode, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
+    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
+    SecurityContext, SetAttr, WriteFlags,
 };
 
 use super::image::{FsError, Image, Inode, InodeKind, InodeNumber, SyncMode};
@@ -25,7 +25,7 @@ const DISK_BYTES: u64 = 64 << 30;
 /// Maximum file size. Even a sparse file needs memory for its page table.
 const FILE_BYTES_MAX: u64 = 16 << 30;
 
-// fallocate(2) modes in the FUSE protocol. The libc crate defines them only for Linux.
+// fallocate(2) modes in the FUSE protocol. fuser and libc define them only for Linux.
 const FALLOC_FL_KEEP_SIZE: i32 = 0x01;
 const FALLOC_FL_PUNCH_HOLE: i32 = 0x02;
 const FALLOC_FL_ZERO_RANGE: i32 = 0x10;
@@ -194,10 +194,6 @@ fn attributes(number: InodeNumber, inode: &Inode) -> FileAttr {
     }
 }
 
-fn permissions(mode: u32, umask: u32) -> u16 {
-    u16::try_from(mode & !umask & 0o7777).unwrap_or(0)
-}
-
 fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
@@ -228,18 +224,8 @@ impl Filesystem for SharedDisk {
         &self,
         _: &Request,
         number: INodeNo,
-        mode: Option<u32>,
-        _: Option<u32>,
-        _: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
+        SetAttr { mode, size, .. }: SetAttr,
         _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
         _: bool,
         reply: ReplyAttr,
     ) {
@@ -248,7 +234,7 @@ impl Filesystem for SharedDisk {
         }
         let changed = self.entry_attributes(|image| {
             if let Some(mode) = mode {
-                image.inode_mut(number.0)?.permissions = permissions(mode, 0);
+                image.inode_mut(number.0)?.permissions = mode.bits();
             }
             if let Some(size) = size {
                 image.modify_file(number.0, |contents| {
@@ -269,20 +255,30 @@ impl Filesystem for SharedDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
+        mode: Mode,
+        umask: Mode,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyEntry,
     ) {
         reply_entry(
             self.entry_attributes(|image| {
-                image.create_directory(parent.0, name, permissions(mode, umask))
+                image.create_directory(parent.0, name, (mode - umask).bits())
             }),
             reply,
         );
     }
 
-    fn symlink(&self, _: &Request, _: INodeNo, _: &OsStr, _: &Path, _: Owner, reply: ReplyEntry) {
+    fn symlink(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: &OsStr,
+        _: &Path,
+        _: Owner,
+        _: &[SecurityContext<'_>],
+        reply: ReplyEntry,
+    ) {
         reply.error(Errno::EPERM);
     }
 
@@ -321,15 +317,16 @@ impl Filesystem for SharedDisk {
         _: &Request,
         parent: INodeNo,
         name: &OsStr,
-        mode: u32,
-        umask: u32,
-        _: i32,
+        mode: Mode,
+        umask: Mode,
+        _: OpenFlags,
         _: bool,
         _: Owner,
+        _: &[SecurityContext<'_>],
         reply: ReplyCreate,
     ) {
         let created = self.entry_attributes(|image| {
-            let number = image.create_file(parent.0, name, permissions(mode, umask))?;
+            let number = image.create_file(parent.0, name, (mode - umask).bits())?;
             image.open(number)?;
             Ok(number)
         });
@@ -433,15 +430,15 @@ impl Filesystem for SharedDisk {
         _: FileHandle,
         offset: u64,
         length: u64,
-        mode: i32,
+        mode: FallocateFlags,
         reply: ReplyEmpty,
     ) {
         let end = offset.saturating_add(length);
         if end > FILE_BYTES_MAX {
             return reply.error(Errno::EFBIG);
         }
-        let keep_len = mode & FALLOC_FL_KEEP_SIZE != 0;
-        let zeroes_range = match mode & !FALLOC_FL_KEEP_SIZE {
+        let keep_len = mode.bits() & FALLOC_FL_KEEP_SIZE != 0;
+        let zeroes_range = match mode.bits() & !FALLOC_FL_KEEP_SIZE {
             0 => false,
             FALLOC_FL_PUNCH_HOLE | FALLOC_FL_ZERO_RANGE => true,
             _ => return reply.error(Errno::EOPNOTSUPP),
