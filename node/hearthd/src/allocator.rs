@@ -25,7 +25,8 @@ static ALLOCATOR: Jemalloc = Jemalloc;
 ///   million keys by a third.
 #[allow(unsafe_code, reason = "jemalloc reads its settings from this symbol")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-pub static SETTINGS: &[u8] = b"narenas_ratio:1,tcache_max:8192,dirty_decay_ms:1000,muzzy_decay_ms:0\0";
+pub static SETTINGS: &[u8] =
+    b"narenas_ratio:1,tcache_max:8192,dirty_decay_ms:1000,muzzy_decay_ms:0\0";
 
 /// The control that purges the free pages of all arenas. `4096` is `MALLCTL_ARENAS_ALL`.
 const PURGE: &CStr = c"arena.4096.purge";

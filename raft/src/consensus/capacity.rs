@@ -43,6 +43,7 @@ pub(crate) struct Reports {
 pub(crate) struct ClusterCapacity {
     own_id: u64,
     own_data_bytes_max: u64,
+    own_memory_bytes_max: u64,
     disk: Arc<DiskMonitor>,
     reports: ArcSwap<Reports>,
     /// These three are derived from `reports`, because every write reads them.
@@ -69,6 +70,7 @@ impl ClusterCapacity {
         Self {
             own_id,
             own_data_bytes_max,
+            own_memory_bytes_max,
             disk,
             reports: ArcSwap::default(),
             data_bytes_max: AtomicU64::new(own_data_bytes_max),
@@ -78,14 +80,14 @@ impl ClusterCapacity {
         }
     }
 
-    /// Replaces the reports, and this node's memory quota.
-    pub(crate) fn update(&self, reports: Reports, own_memory_bytes_max: u64) {
+    /// Replaces the reports.
+    pub(crate) fn update(&self, reports: Reports) {
         let quotas = self.ranked(&reports, self.own_data_bytes_max, |_, it| it.data_bytes_max);
         let quota = quorum_value(quotas).unwrap_or(self.own_data_bytes_max);
         let is_any_disk_low = reports.members.values().any(|it| it.disk().is_low());
         let voters = reports.voter_sets.iter().flatten();
         let memory_quotas = voters.filter_map(|id| Some(reports.members.get(id)?.memory_bytes_max));
-        let memory_quota = memory_quotas.fold(own_memory_bytes_max, u64::min);
+        let memory_quota = memory_quotas.fold(self.own_memory_bytes_max, u64::min);
         self.memory_bytes_max.store(memory_quota, Ordering::Relaxed);
         if reports.members.is_empty() && reports.voter_sets.iter().any(|voters| voters.len() > 1) {
             // This node does not lead, so it would miss the end of a shortage.
@@ -225,13 +227,10 @@ mod tests {
             (id, report)
         };
         let capacity = ClusterCapacity::new(1, 100, 100, disk);
-        capacity.update(
-            Reports {
-                voter_sets: voters.iter().map(|set| set.to_vec()).collect(),
-                members: reports.iter().map(report).collect(),
-            },
-            100,
-        );
+        capacity.update(Reports {
+            voter_sets: voters.iter().map(|set| set.to_vec()).collect(),
+            members: reports.iter().map(report).collect(),
+        });
         capacity
     }
 

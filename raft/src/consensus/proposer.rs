@@ -225,8 +225,7 @@ impl Proposer {
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &DecodedCommand) -> Result<u64, ProposeError> {
         let op = &command.op;
-        let level = self.state.feature_level();
-        let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), level, None);
+        let growth_max = memory_growth::growth_bytes(op, &self.state.indexes(), None);
         if growth_max == 0 {
             return Ok(0);
         }
@@ -246,7 +245,7 @@ impl Proposer {
         }
         let quota = bookkeeping(command, &view)
             .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
-        match memory_growth::growth_bytes(op, &view.indexes, level, Some(&view)) {
+        match memory_growth::growth_bytes(op, &view.indexes, Some(&view)) {
             growth if growth <= quota.saturating_sub(used + excess + reserved) => Ok(growth),
             _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
         }

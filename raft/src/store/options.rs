@@ -55,8 +55,6 @@ pub struct StoreOptions {
     /// Maximum memory for keys, small values, sessions and age lists, in bytes. See
     /// [`State::memory_bytes`](hearthdb_state::state::contents::State::memory_bytes).
     pub memory_bytes_max: u64,
-    /// The lower quota that applies below feature level 12, because Hearth 0.6.0 may hold its state twice.
-    pub level_11_memory_bytes_max: u64,
     /// Maximum memory of a state that is kept while a snapshot is loaded, in bytes.
     pub second_state_bytes_max: u64,
     /// Minimum free disk space in bytes. Below it, writes that add data are rejected.

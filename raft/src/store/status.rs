@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_state::command::level::LEVEL_12;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::space::{BALLAST_BYTES, DiskMonitor};
 use hearthdb_storage::log::LogStore;
@@ -174,7 +173,6 @@ pub(super) struct StatusReporter {
     pub(super) stall: StallDetector,
     pub(super) data_bytes_max: u64,
     pub(super) memory_bytes_max: u64,
-    pub(super) level_11_memory_bytes_max: u64,
     pub(super) http_advertise: String,
     /// The `aside-*` directories at startup. A running node creates none.
     pub(super) aside_directories: Vec<PathBuf>,
@@ -194,15 +192,6 @@ impl StatusReporter {
         remaining.map(|path| path.display().to_string()).collect()
     }
 
-    /// Returns this node's memory quota at the cluster's feature level.
-    pub(super) fn memory_quota_bytes(&self) -> u64 {
-        if self.state.feature_level() < LEVEL_12 {
-            self.level_11_memory_bytes_max
-        } else {
-            self.memory_bytes_max
-        }
-    }
-
     /// Returns this node's capacity. Waits for neither the disk nor the apply loop.
     pub(super) fn capacity(&self) -> CapacityV1 {
         let disk = self.disk.space();
@@ -211,7 +200,7 @@ impl StatusReporter {
             disk_free_bytes: disk.free_bytes,
             disk_free_min: disk.free_min,
             data_bytes_max: self.data_bytes_max,
-            memory_bytes_max: self.memory_quota_bytes(),
+            memory_bytes_max: self.memory_bytes_max,
             applied_index: self.state.applied_index(),
             can_lead: !self.stall.is_stalled()
                 && self.log.lost_entries().is_none()

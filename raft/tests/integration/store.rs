@@ -379,6 +379,14 @@ async fn history_and_open_watcher_survive_snapshot_install() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn memory_quota_applies_to_the_first_write() {
+    let dir = TempDir::new().unwrap();
+    let (store, _) = open_with(dir.path(), |it| it.memory_bytes_max = 100).await.unwrap();
+    assert!(matches!(store.write(&put("key", 200)).await, Err(WriteError::MemoryFull { .. })));
+    close(store).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn index_is_built_only_if_it_fits_in_memory() {
     const NAME: &str = "t/:unique:a";
     let dir = TempDir::new().unwrap();

@@ -43,7 +43,7 @@ pub(crate) fn fit_defaults(
     }
     let fitting =
         whole_mib(limit_bytes.saturating_sub(RESERVED_BYTES).saturating_mul(QUOTA_PERCENT) / 100);
-    let third = level_11_quota_bytes(limit_bytes);
+    let third = cautious_quota_bytes(limit_bytes);
     let fitting = if has_wasteful_allocator { third } else { fitting.max(third) };
     let default = fitting.min(settings.storage_data_bytes_max.as_u64());
     let default = ByteSize(default.max(QUOTA_BYTES_MIN));
@@ -64,8 +64,8 @@ pub(crate) fn has_wasteful_allocator() -> bool {
     !cfg!(debug_assertions) && hearthdb_sys::uses_glibc_allocator()
 }
 
-/// Returns the default quota of Hearth 0.6.0, which holds its state twice during a snapshot or a backup.
-pub(crate) fn level_11_quota_bytes(limit_bytes: u64) -> u64 {
+/// Returns a quota that fits in `limit_bytes` of memory twice.
+fn cautious_quota_bytes(limit_bytes: u64) -> u64 {
     let fitting = (limit_bytes.saturating_sub(128 * MIB) / 3).max(limit_bytes / 16);
     whole_mib(fitting).max(QUOTA_BYTES_MIN)
 }

@@ -73,10 +73,6 @@ pub(crate) fn node_options(
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
     let mut options = NodeOptions::new(&settings, program.name, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
-    if let Some(limit) = memory_limit.filter(|_| !sources.contains("storage_memory_bytes_max")) {
-        let quota = options.store.memory_bytes_max;
-        options.store.level_11_memory_bytes_max = memory::level_11_quota_bytes(limit).min(quota);
-    }
     let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearthdb_raft::Application {
         name: stands_in_for.unwrap_or(program.name).to_owned(),

@@ -274,7 +274,7 @@ impl StateHandle {
         self.0.data_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns [`State::memory_quota_bytes`] and the memory of the tombstones, in bytes.
+    /// Returns [`State::memory_bytes`] and the memory of the tombstones, in bytes.
     pub(crate) fn memory_usage(&self) -> (u64, u64) {
         (
             self.0.memory_bytes.load(Ordering::Relaxed),
@@ -284,7 +284,7 @@ impl StateHandle {
 
     fn publish_memory_usage(&self, state: &State) {
         let (shared, order) = (&self.0, Ordering::Relaxed);
-        shared.memory_bytes.store(state.memory_quota_bytes(), order);
+        shared.memory_bytes.store(state.memory_bytes, order);
         shared.tombstone_bytes.store(state.history.tombstone_bytes, order);
     }
 

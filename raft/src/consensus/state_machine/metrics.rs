@@ -101,7 +101,7 @@ impl StateMetrics {
         set(&self.keys, state.key_count());
         set(&self.age_lists, state.ages.len() as u64);
         set(&self.bytes, state.data_bytes);
-        set(&self.memory_bytes, state.memory_quota_bytes());
+        set(&self.memory_bytes, state.memory_bytes);
         set(&self.cached_responses, state.cached_responses.len() as u64);
         set(&self.cached_response_bytes, state.idempotency_bytes());
     }

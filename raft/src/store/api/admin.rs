@@ -90,7 +90,7 @@ impl RaftStore {
             data_bytes: self.state.data_bytes(),
             data_bytes_max: self.options.data_bytes_max,
             memory_bytes: self.state.memory_usage().0,
-            memory_bytes_max: self.reporter.memory_quota_bytes(),
+            memory_bytes_max: self.reporter.memory_bytes_max,
             disk_free_min: self.options.disk_free_min,
         }
     }

@@ -78,13 +78,10 @@ impl CapacityMonitor {
                 is_leader && at.elapsed() < REPORT_TIMEOUT && config.get_node(id).is_some()
             });
             let voter_sets = config.membership().get_joint_config().iter();
-            self.capacity.update(
-                Reports {
-                    voter_sets: voter_sets.map(|set| set.iter().copied().collect()).collect(),
-                    members: received.iter().map(|(id, (_, it))| (*id, *it)).collect(),
-                },
-                self.reporter.memory_quota_bytes(),
-            );
+            self.capacity.update(Reports {
+                voter_sets: voter_sets.map(|set| set.iter().copied().collect()).collect(),
+                members: received.iter().map(|(id, (_, it))| (*id, *it)).collect(),
+            });
             let applied_index = self.reporter.state.applied_index();
             let is_due =
                 applied_index != requested_index || requested_at.elapsed() >= IDLE_REPORT_INTERVAL;

@@ -55,7 +55,6 @@ impl RaftStore {
             stall: stall.clone(),
             data_bytes_max: options.data_bytes_max,
             memory_bytes_max: options.memory_bytes_max,
-            level_11_memory_bytes_max: options.level_11_memory_bytes_max,
             http_advertise: options.http_advertise.clone(),
             aside_directories: node.aside_directories,
             application: options.application.clone(),

@@ -73,7 +73,7 @@ impl TaskContext {
             capacity: Arc::new(ClusterCapacity::new(
                 node.identity.node_id,
                 options.data_bytes_max,
-                options.level_11_memory_bytes_max,
+                options.memory_bytes_max,
                 Arc::clone(&node.disk),
             )),
             peer_metrics: metrics.peers.clone(),

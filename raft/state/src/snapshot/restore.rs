@@ -87,7 +87,6 @@ impl StateBuilder {
         self.state.stored_bytes += other.stored_bytes;
         self.state.term_bytes += other.term_bytes;
         self.state.memory_bytes += other.memory_bytes;
-        self.state.level_11_extra_bytes += other.level_11_extra_bytes;
         self.state.hash = self.state.hash.wrapping_add(other.hash);
     }
 

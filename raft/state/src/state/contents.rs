@@ -6,7 +6,7 @@ use imbl::OrdMap;
 use smol_str::SmolStr;
 
 use crate::command::key::KeyRange;
-use crate::command::level::{LEVEL_8, LEVEL_12};
+use crate::command::level::LEVEL_8;
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
@@ -67,10 +67,8 @@ pub struct State {
     /// Total size in bytes of the encoded terms, which `data_bytes` excludes. Derived from `keys`.
     pub term_bytes: u64,
     /// The most memory that the keys, sessions, locks, tokens and age lists take, in bytes. Derived
-    /// from `keys` and `ages`. See [`State::memory_quota_bytes`].
+    /// from `keys` and `ages`. `storage.memory_bytes_max` limits it.
     pub memory_bytes: u64,
-    /// The further memory that the keys would take in Hearth 0.6.0, in bytes. Derived from `keys`.
-    pub level_11_extra_bytes: u64,
     /// See [`State::revision`].
     pub revision: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same
@@ -132,14 +130,6 @@ impl State {
     /// Returns the feature level of the last membership that was applied.
     pub fn feature_level(&self) -> u16 {
         cluster_feature_level(self.membership.nodes().map(|(_, member)| member))
-    }
-
-    /// Returns the memory that counts towards `storage.memory_bytes_max`, in bytes. Until an upgrade
-    /// is committed, a member may run Hearth 0.6.0 or return to it, so that release's sizes count.
-    pub fn memory_quota_bytes(&self) -> u64 {
-        let extra_bytes =
-            if self.feature_level() < LEVEL_12 { self.level_11_extra_bytes } else { 0 };
-        self.memory_bytes + extra_bytes
     }
 
     /// Returns the maximum size of a new value that is kept in memory.

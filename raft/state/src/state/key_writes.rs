@@ -199,12 +199,10 @@ impl State {
     /// builds at the end.
     pub fn track_record(&mut self, record: &Record) {
         let key = record.key();
-        let (memory_bytes, level_11_extra_bytes) = memory::record_usage(record);
         self.data_bytes += record_bytes(record);
         self.stored_bytes += stored_bytes(record);
         self.term_bytes += record.encoded_terms().len() as u64;
-        self.memory_bytes += memory_bytes;
-        self.level_11_extra_bytes += level_11_extra_bytes;
+        self.memory_bytes += memory::record_usage(record);
         self.hash = self.hash.wrapping_add(record.hash());
         self.sessions.track(key, record);
         self.once.track(key, record);
@@ -216,13 +214,11 @@ impl State {
     pub(crate) fn untrack_record(&mut self, record: &Record) {
         let key = record.key();
         let bytes = record_bytes(record);
-        let (memory_bytes, level_11_extra_bytes) = memory::record_usage(record);
         assert!(self.data_bytes >= bytes, "the record was not counted");
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
         self.term_bytes -= record.encoded_terms().len() as u64;
-        self.memory_bytes -= memory_bytes;
-        self.level_11_extra_bytes -= level_11_extra_bytes;
+        self.memory_bytes -= memory::record_usage(record);
         self.hash = self.hash.wrapping_sub(record.hash());
         self.sessions.untrack(key, record);
         self.once.untrack(key, record);

@@ -7,7 +7,6 @@
 //! No result of a command depends on these sizes, so they may differ between versions and nodes.
 
 use crate::command::key;
-use crate::command::level::LEVEL_12;
 use crate::command::once_key::is_once_key;
 use crate::state::history::deletion_log_bytes;
 use crate::state::key_index::{ENTRY_BYTES, LEAF_ENTRIES_MIN};
@@ -18,8 +17,6 @@ use crate::state::terms::TERM_HEADER_BYTES_MAX;
 const TOMBSTONE_ENTRY_BYTES: u64 = 124;
 /// The same for an age list.
 const AGE_LIST_ENTRY_BYTES: u64 = 268;
-/// The same for an entry of any tree of records in Hearth 0.6.0.
-const LEVEL_11_ENTRY_BYTES: u64 = 48;
 /// Size of the entry that locates a stored value in a file that garbage collection has written.
 const EXTENT_BYTES: u64 = 16;
 /// Size of a session's entries in the session index and in the leader's table of deadlines.
@@ -46,7 +43,7 @@ pub(super) fn allocation_bytes(bytes: usize) -> u64 {
 }
 
 /// Returns the memory of a key or name of this length outside of its tree node.
-fn name_bytes(length: usize) -> u64 {
+pub(super) fn name_bytes(length: usize) -> u64 {
     match length {
         ..=key::INLINE_BYTES_MAX => 0,
         _ => allocation_bytes(ARC_HEADER_BYTES + length),
@@ -79,11 +76,8 @@ impl<'a> RecordShape<'a> {
         }
     }
 
-    /// Returns the most that a client's key with terms of these lengths counts at `feature_level`.
-    pub(super) fn bytes_max(self, terms: &[usize], feature_level: u16) -> u64 {
-        if feature_level < LEVEL_12 {
-            return self.level_11_bytes(terms.iter().copied());
-        }
+    /// Returns the most that a client's key with terms of these lengths counts.
+    pub(super) fn bytes_max(self, terms: &[usize]) -> u64 {
         let Self { key_bytes, value_bytes, content_type, .. } = self;
         let terms_bytes = terms.iter().map(|length| TERM_HEADER_BYTES_MAX + length).sum();
         let record =
@@ -98,51 +92,25 @@ impl<'a> RecordShape<'a> {
         let extent = if self.value_bytes.is_none() { EXTENT_BYTES } else { 0 };
         prefixes.map(|length| entry_bytes(length + self.key_bytes)).sum::<u64>() + extent
     }
-
-    /// Returns what Hearth 0.6.0 counts. It had the key in each tree, beside the record.
-    pub(super) fn level_11_bytes(self, terms: impl Iterator<Item = usize>) -> u64 {
-        const RECORD_BYTES: usize = 57;
-        const REFERENCE_BYTES: usize = 20;
-        const EXPIRY_ENTRY_BYTES: u64 = 92;
-        let record = match self.value_bytes {
-            Some(value) => allocation_bytes(RECORD_BYTES + value),
-            None => allocation_bytes(RECORD_BYTES + REFERENCE_BYTES) + EXTENT_BYTES,
-        };
-        let content_type = match self.content_type.len() {
-            0 => 0,
-            length => 32 + name_bytes(length),
-        };
-        let name = name_bytes(self.key_bytes);
-        let expiry = if self.is_expiring { EXPIRY_ENTRY_BYTES + name } else { 0 };
-        let indexed = terms.map(|term| indexed_bytes(self.key_bytes, term, LEVEL_12 - 1));
-        record + content_type + LEVEL_11_ENTRY_BYTES + name + expiry + indexed.sum::<u64>()
-    }
 }
 
-/// Returns the typical memory that a secondary index adds to a row at `feature_level`, given the
-/// lengths of the key and the term. A quarter of the term is added for the record's size class.
-pub(super) fn indexed_bytes(key: usize, term: usize, feature_level: u16) -> u64 {
-    let entry =
-        if feature_level < LEVEL_12 { LEVEL_11_ENTRY_BYTES } else { entry_bytes(term + key) };
-    entry + (TERM_HEADER_BYTES_MAX + term + term / 4) as u64
+/// Returns the typical memory that a secondary index adds to a row, given the lengths of the key and
+/// the term. A quarter of the term is added for the record's size class.
+pub(super) fn indexed_bytes(key: usize, term: usize) -> u64 {
+    entry_bytes(term + key) + (TERM_HEADER_BYTES_MAX + term + term / 4) as u64
 }
 
-/// Returns the memory of `record` and its entries in the trees, and how much more Hearth 0.6.0 counts.
-pub(super) fn record_usage(record: &Record) -> (u64, u64) {
+/// Returns the memory of `record` and its entries in the trees.
+pub(super) fn record_usage(record: &Record) -> u64 {
     // These have their own budget.
     if is_once_key(record.key()) {
-        return (0, 0);
+        return 0;
     }
-    let shape = RecordShape::of(record);
-    let terms = || record.terms().map(|(_, term)| term.len());
-    let bytes = allocation_bytes(record.allocation_bytes()) + shape.entries_bytes(terms());
-    if !key::is_internal(record.key()) {
-        return (bytes, shape.level_11_bytes(terms()).saturating_sub(bytes));
-    }
+    let terms = record.terms().map(|(_, term)| term.len());
+    let entries_bytes = RecordShape::of(record).entries_bytes(terms);
     // Most internal keys are sessions or refer to one.
-    let level_11_bytes = RecordShape { value_bytes: Some(0), ..shape }.level_11_bytes(terms())
-        + allocation_bytes(record.value_bytes());
-    (bytes + SESSION_ENTRY_BYTES, level_11_bytes.saturating_sub(bytes))
+    let session_bytes = if key::is_internal(record.key()) { SESSION_ENTRY_BYTES } else { 0 };
+    allocation_bytes(record.allocation_bytes()) + entries_bytes + session_bytes
 }
 
 /// Returns the memory that deleting `record` takes until the command has been applied.

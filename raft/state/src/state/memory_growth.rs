@@ -24,7 +24,7 @@ struct Put<'a> {
 }
 
 impl Put<'_> {
-    fn growth_bytes(self, key: &[u8], indexes: &Indexes, level: u16, state: Option<&State>) -> u64 {
+    fn growth_bytes(self, key: &[u8], indexes: &Indexes, state: Option<&State>) -> u64 {
         if is_once_key(key) {
             return 0;
         }
@@ -45,28 +45,28 @@ impl Put<'_> {
             (_, Some(value)) => Some(index.definition.term(value).ok()??.len()),
             (_, None) => Some(old?.term(index.id)?.len()),
         });
-        let new_bytes = new.bytes_max(&Vec::from_iter(term_lengths), level);
+        let new_bytes = new.bytes_max(&Vec::from_iter(term_lengths));
         // Comparing the bounds lets a full store overwrite a value with one of the same size.
         let old_bytes = old.map_or(0, |old| {
             let term_lengths = Vec::from_iter(old.terms().map(|(_, term)| term.len()));
-            RecordShape::of(old).bytes_max(&term_lengths, level)
+            RecordShape::of(old).bytes_max(&term_lengths)
         });
         new_bytes.saturating_sub(old_bytes)
     }
 }
 
-/// Returns the maximum number of bytes by which `op` raises [`State::memory_quota_bytes`] of `state`,
-/// at feature `level`. An overwrite can add a size class beyond that, when its record's numbers grow.
+/// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
+/// An overwrite can add a size class beyond that, when its record's numbers grow.
 /// Without a state, every key counts as new and every term as maximal, which needs no lookup.
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
-pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State>) -> u64 {
+pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
     let add = |key: &[u8], is_expiring| {
         let (key_bytes, value_bytes) = (key.len(), Some(COUNTER_BYTES_MAX));
         let counter =
             RecordShape { key_bytes, value_bytes, content_type: "text/plain", is_expiring };
-        if old(key).is_some() { 0 } else { counter.bytes_max(&[], level) }
+        if old(key).is_some() { 0 } else { counter.bytes_max(&[]) }
     };
     match op {
         Op::Put { key, value, content_type, expiry, .. } => {
@@ -75,7 +75,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State
                 content_type,
                 is_expiring: (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never),
             };
-            put.growth_bytes(key, indexes, level, state)
+            put.growth_bytes(key, indexes, state)
         }
         Op::Add { key, .. } => add(key, false),
         Op::AgeAppend { name, .. } => {
@@ -92,11 +92,11 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State
                         content_type,
                         is_expiring: Some(ttl_ms.is_some() || session.is_some()),
                     };
-                    put.growth_bytes(key, indexes, level, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::PutKeepingExpiry { key, value, content_type } => {
                     let put = Put { value: Some(value), content_type, is_expiring: None };
-                    put.growth_bytes(key, indexes, level, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
@@ -109,7 +109,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State
                             Attachment::Session(_) | Attachment::Ttl(_) => Some(true),
                         },
                     };
-                    put.growth_bytes(key, indexes, level, state)
+                    put.growth_bytes(key, indexes, state)
                 }
                 TxnOp::Add { key, options, .. } => add(key, options.ttl_ms.is_some()),
                 TxnOp::Delete { .. }
@@ -127,7 +127,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, level: u16, state: Option<&State
                     content_type: "",
                     is_expiring: Some(entry.session.is_some()),
                 };
-                put.growth_bytes(&entry.key, indexes, level, state)
+                put.growth_bytes(&entry.key, indexes, state)
             });
             growth.sum()
         }

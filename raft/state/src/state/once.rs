@@ -9,7 +9,7 @@ use imbl::OrdMap;
 use crate::command::context::principal_share;
 use crate::command::once_key::{ONCE_PREFIX, UserHash, user_of};
 use crate::state::contents::State;
-use crate::state::memory::RecordShape;
+use crate::state::memory::{allocation_bytes, name_bytes};
 use crate::state::record::Record;
 
 /// Size of an entry in [`OnceUsage::by_user`], whose nodes count as half full.
@@ -21,11 +21,14 @@ const USER_SHARE_FACTOR: u64 = 8;
 /// fraction of what is free of it, so ten users leave three tenths.
 const RESERVE_DIVISOR: u64 = 8;
 
-/// Returns more than the record takes, and the same on every node of a cluster that is being upgraded.
+/// Returns more than the record takes. Every node of a cluster that is being upgraded must count the
+/// same, so these sizes are fixed.
 fn record_bytes(key: &[u8], record: &Record) -> u64 {
-    let (key_bytes, value_bytes) = (key.len(), Some(record.value_bytes()));
-    let shape = RecordShape { key_bytes, value_bytes, content_type: "", is_expiring: true };
-    shape.level_11_bytes(std::iter::empty())
+    const HEADER_BYTES: usize = 57;
+    const ENTRIES_BYTES: u64 = 140;
+    allocation_bytes(HEADER_BYTES + record.value_bytes())
+        + ENTRIES_BYTES
+        + 2 * name_bytes(key.len())
 }
 
 /// The size of the records that a node has sent, and that are not applied yet.

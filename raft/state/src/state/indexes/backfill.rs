@@ -22,7 +22,6 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The next rows of a build.
 pub struct RowBatch {
     index: Arc<Index>,
-    feature_level: u16,
     /// The rows.
     pub records: Vec<PinnedRecord>,
     /// The number of rows that the build has yet to index, including these.
@@ -35,12 +34,12 @@ impl RowBatch {
     /// Derives the terms from the `values` of [`RowBatch::records`]. Also returns the memory in
     /// bytes that the rest of the build needs if these rows are typical.
     pub fn into_backfill(self, values: &[Bytes]) -> (Backfill, u64) {
-        let Self { index, feature_level, records, rows_remaining, mut backfill } = self;
+        let Self { index, records, rows_remaining, mut backfill } = self;
         let mut growth_bytes = 0;
         for (old, value) in records.iter().zip(values) {
             let Some(term) = index.definition.term(value).transpose() else { continue };
             if let (Ok(term), None) = (&term, old.term(index.id)) {
-                growth_bytes += indexed_bytes(old.key().len(), term.len(), feature_level);
+                growth_bytes += indexed_bytes(old.key().len(), term.len());
             }
             backfill.rows.push((old.key().into(), term.map_err(|error| error.to_string())));
         }
@@ -66,13 +65,7 @@ impl State {
         }
         let (start, end) = (range.start, rest.next().map(|record| Key::from(record.key())));
         let backfill = Backfill { revision: self.revision, start, end, rows: Vec::new() };
-        Some(RowBatch {
-            index,
-            feature_level: self.feature_level(),
-            records,
-            rows_remaining,
-            backfill,
-        })
+        Some(RowBatch { index, records, rows_remaining, backfill })
     }
 
     /// Sets the terms of the rows that are unchanged, and returns the next phase of `index`.

@@ -10,7 +10,6 @@ use super::validation::holds;
 use super::*;
 use crate::command::index::{IndexStep, IndexViolation};
 use crate::command::key::KeyRange;
-use crate::command::level::LEVEL_12;
 use crate::command::once_key::once_key;
 use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
@@ -125,8 +124,7 @@ fn indexes_equal_a_rebuild_and_validate_like_a_second_read() {
             assert_eq!((state.hash, state.revision), (before.hash, before.revision));
         }
         entries += check(&state);
-        let derived =
-            |it: State| (it.indexes, it.index_trees, it.memory_bytes, it.level_11_extra_bytes);
+        let derived = |it: State| (it.indexes, it.index_trees, it.memory_bytes);
         assert_eq!(derived(state.clone()), derived(rebuild(&state)));
         let declared: u64 = state.index_statuses().iter().map(|status| status.entries).sum();
         assert_eq!(declared, state.keys.iter().flat_map(|it| it.terms()).count() as u64);
@@ -237,20 +235,17 @@ fn pages_follow_the_index_and_a_drop_leaves_no_trace() {
 
 #[test]
 fn memory_quota_counts_terms() {
-    for level in [LEVEL_12 - 1, LEVEL_12] {
-        let mut state = state_after([create(UNIQUE)]);
-        set_level(&mut state, level);
-        let long = format!("{:?}", "long".repeat(20));
-        for a in ["1", "2", &long] {
-            let (op, before) = (row("t/1", a), state.memory_quota_bytes());
-            let growth = |known| growth_bytes(&op, &state.indexes, level, known);
-            let (blind, informed) = (growth(None), growth(Some(&state)));
-            apply_next(&mut state, op);
-            let actual = state.memory_quota_bytes() - before;
-            // An overwrite may add a size class.
-            assert!(actual <= informed + 16 && informed <= blind, "{actual} {informed} {blind}");
-            assert_eq!(actual == 0, a == "2");
-        }
+    let mut state = state_after([create(UNIQUE)]);
+    let long = format!("{:?}", "long".repeat(20));
+    for a in ["1", "2", &long] {
+        let (op, before) = (row("t/1", a), state.memory_bytes);
+        let growth = |known| growth_bytes(&op, &state.indexes, known);
+        let (blind, informed) = (growth(None), growth(Some(&state)));
+        apply_next(&mut state, op);
+        let actual = state.memory_bytes - before;
+        // An overwrite may add a size class.
+        assert!(actual <= informed + 16 && informed <= blind, "{actual} {informed} {blind}");
+        assert_eq!(actual == 0, a == "2");
     }
 }
 

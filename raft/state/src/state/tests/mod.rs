@@ -28,17 +28,11 @@ use crate::testing::fixtures::*;
 use crate::types::member::{Member, MemberRole};
 use crate::types::raft::{LogId, Membership};
 
-/// A leader must not accept more than a follower of that release has memory for.
 #[test]
-fn quota_counts_what_0_6_0_needs_until_the_upgrade_is_committed() {
-    let mut state = State::default();
-    set_level(&mut state, 11);
-    apply_next(&mut state, put("key", &[0; 100]));
-    // The record, its content type and its entry in the tree.
-    assert_eq!(state.memory_quota_bytes(), 160 + 32 + 48);
-    assert_eq!(rebuild(&state).memory_quota_bytes(), state.memory_quota_bytes());
-    set_level(&mut state, 12);
-    assert_eq!(state.memory_quota_bytes(), 160 + 17);
+fn memory_counts_the_record_and_its_entry() {
+    let state = state_after([put("key", &[0; 100])]);
+    assert_eq!(state.memory_bytes, 160 + 17);
+    assert_eq!(rebuild(&state).memory_bytes, state.memory_bytes);
 }
 
 #[test]
