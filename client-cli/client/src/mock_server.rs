@@ -107,7 +107,7 @@ impl MockServer {
         let is_frozen = Arc::new(AtomicBool::new(false));
         let (log, frozen) = (requests.clone(), is_frozen.clone());
         tokio::spawn(async move {
-            for connection in 0.. {
+            for connection in 0..usize::MAX {
                 let (stream, _) = listener.accept().await.unwrap();
                 let (acceptor, replies, log) = (acceptor.clone(), replies.clone(), log.clone());
                 let frozen = frozen.clone();

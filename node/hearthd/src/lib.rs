@@ -5,6 +5,9 @@ mod allocator;
 pub mod endpoints;
 mod settings;
 
+// Only the features of its dependencies matter.
+use hearthdb_workspace_hack as _;
+
 use std::fs::File;
 use std::io;
 

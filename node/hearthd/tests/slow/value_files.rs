@@ -408,7 +408,7 @@ async fn recovery_salvages_a_node_whose_value_file_prevents_its_start() {
         hearth_on_data_dir(&cluster, 0, recover).expect_code(0);
         cluster.restart(0).await.unwrap();
         let client = cluster.node(0).client.patient();
-        let first = Some(value_of("first")).filter(|_| !is_lost);
+        let first = (!is_lost).then(|| value_of("first"));
         assert!(client.get_key("first").await.unwrap() == first);
         client.assert_value("second", &value_of("second")).await;
     }

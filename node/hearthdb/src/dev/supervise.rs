@@ -134,7 +134,7 @@ impl Cluster {
 
     /// Implements `--kill-leader-every`.
     async fn kill_leaders(&self) -> Infallible {
-        let Some(interval) = self.kill_leader_every else { return std::future::pending().await };
+        let Some(interval) = self.kill_leader_every else { std::future::pending().await };
         loop {
             sleep(interval).await;
             for node in &self.nodes {

@@ -47,7 +47,7 @@ pub(super) async fn bind_listeners(
         Some(address) => bind(key, address).await.map(Some),
         None => Ok(None),
     };
-    let peer = Some(&options.peer_listen).filter(|_| !options.is_compute_only);
+    let peer = (!options.is_compute_only).then_some(&options.peer_listen);
     let peer = bind_if_set("peer_listen", peer).await?;
     let admin = bind_if_set("http.admin_listen", options.admin_listen.as_ref()).await?;
     let etcd = bind_if_set("etcd.listen", options.etcd.as_ref().map(|it| &it.listen)).await?;

@@ -22,7 +22,7 @@ const REAP_INTERVAL: Duration = Duration::from_millis(500);
 /// Reaps orphans, if this process inherits any. Must be awaited on the main thread.
 pub async fn reap() -> Infallible {
     let Some(wait_options) = hearthdb_sys::orphan_wait_options() else {
-        return std::future::pending().await;
+        std::future::pending().await
     };
     let mut sigchld = match signal(SignalKind::child()) {
         Ok(sigchld) => sigchld,
@@ -31,7 +31,7 @@ pub async fn reap() -> Infallible {
                 %error,
                 "cannot install the SIGCHLD handler; orphaned processes will remain zombies"
             );
-            return std::future::pending().await;
+            std::future::pending().await
         }
     };
     loop {

@@ -168,7 +168,7 @@ pub(super) async fn serve(
             continue;
         }
         let ticks =
-            activity.header_ticks.fetch_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
+            activity.header_ticks.try_update(Relaxed, Relaxed, |n| (n > 0).then_some(n + 1));
         if ticks.is_ok_and(|ticks| tick * ticks > limits.header_timeout) {
             return Err("the headers were not received within http.header_timeout".into());
         }

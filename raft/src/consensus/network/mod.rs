@@ -187,10 +187,6 @@ impl Peer {
 
     /// Checks whether a conflict at `index` can safely be passed to openraft. `confirmed` is the
     /// peer's match position from before the request was sent.
-    #[expect(
-        clippy::result_large_err,
-        reason = "the error type is defined by openraft and returned to it"
-    )]
     fn check_conflict(
         &self,
         term: u64,

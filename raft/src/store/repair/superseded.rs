@@ -63,7 +63,7 @@ pub(crate) struct ClusterPrecedence {
 /// Returns the node of the older cluster, if `data_dir` is marked as superseded and not confirmed.
 pub(crate) fn read_marker(data_dir: &Path) -> Result<Option<String>, OpenError> {
     match fs::read_to_string(data_dir.join(SUPERSEDED_FILE)) {
-        Ok(caller) => Ok(Some(caller).filter(|_| !is_confirmed(data_dir))),
+        Ok(caller) => Ok((!is_confirmed(data_dir)).then_some(caller)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(OpenError::Storage(error)),
     }

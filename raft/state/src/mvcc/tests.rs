@@ -211,7 +211,7 @@ impl Model {
     fn check_pages(&self, rng: &mut StdRng, view: &State) {
         let revision = random_revision(rng, view);
         let mut request = RangeRequest {
-            revision: Some(revision).filter(|_| revision < view.revision() || rng.random()),
+            revision: (revision < view.revision() || rng.random()).then_some(revision),
             limit: *[1, 3, usize::MAX].choose(rng).unwrap(),
             bytes_max: *[0, 20, 2000, usize::MAX].choose(rng).unwrap(),
             count_values: rng.random(),

@@ -222,7 +222,7 @@ impl ValueFile {
     pub(super) fn count_scan(&self, region: u64) -> bool {
         let reads = usize::try_from(region).ok().and_then(|it| self.region_reads.get(it));
         let count = |reads: &AtomicU8| {
-            reads.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_add(1))
+            reads.try_update(Ordering::Relaxed, Ordering::Relaxed, |it| it.checked_add(1))
         };
         reads.map(count) == Some(Ok(REGION_READS_MAX))
     }

@@ -258,7 +258,7 @@ fn rebuild_keeps_addresses_and_never_skips_lost_changes() {
             let after = EventId::end_of(number.max(1));
             let batch = ChangeReader::new(&log).events(&KeyRange::all(), after, 4, 1);
             let revisions = batch.map(|batch| batch.events[0].id.parts().0).ok();
-            let expected = Some(number.max(1) + 1).filter(|_| damage_of(number.max(1)) == 0);
+            let expected = (damage_of(number.max(1)) == 0).then_some(number.max(1) + 1);
             assert_eq!(revisions, expected, "{damage}");
         }
     }
