@@ -9,3 +9,6 @@ pub mod exit_report;
 pub mod support;
 mod sys;
 pub mod usage;
+
+// Only the features of its dependencies matter.
+use hearthdb_workspace_hack as _;

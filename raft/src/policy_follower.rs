@@ -226,7 +226,7 @@ impl Poller {
         let has_changed = records.is_some();
         let view = match records {
             Some(records) => Arc::new(State::from_policy_records(records)),
-            None => shared.latest.load_full().map(|it| Arc::clone(&it.view)).unwrap_or_default(),
+            None => shared.latest.load_full().map_or_default(|it| Arc::clone(&it.view)),
         };
         shared.policy.store(Arc::clone(&view.policy));
         let received_at = Instant::now();

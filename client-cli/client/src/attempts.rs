@@ -134,6 +134,8 @@ impl Error {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::FailedAttempts;
     use crate::error::{Error, Outcome, Problem};
 
@@ -166,10 +168,7 @@ mod tests {
             }
             let first_attempt =
                 FailedAttempts::default().rejection_error(problem(status, code), None);
-            assert!(
-                matches!(&first_attempt, Error::Api(found) if found.code == code),
-                "{first_attempt:?}"
-            );
+            assert_matches!(&first_attempt, Error::Api(found) if found.code == code);
         }
     }
 

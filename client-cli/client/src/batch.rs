@@ -254,6 +254,8 @@ fn parse_results(response: &HttpResponse, operations: usize) -> Result<Vec<Batch
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::mock_server::{MockServer, json};
 
@@ -328,9 +330,7 @@ mod tests {
             results[1],
             BatchOpResult::Written { status: 200, revision: 6, result: Some(-1), replayed: true }
         );
-        assert!(
-            matches!(&results[2], BatchOpResult::Read { value: Some(value), .. } if value.0 == "x")
-        );
+        assert_matches!(&results[2], BatchOpResult::Read { value: Some(value), .. } if value.0 == "x");
         assert_eq!(
             results.iter().map(BatchOpResult::is_inconclusive).collect::<Vec<_>>(),
             [false, false, false, true]

@@ -121,7 +121,7 @@ impl FromStr for Endpoint {
                 if !is_tls && !scheme.eq_ignore_ascii_case("http") {
                     return Err(EndpointError::SchemeUnsupported);
                 }
-                (is_tls, rest.strip_suffix('/').unwrap_or(rest))
+                (is_tls, rest.trim_suffix('/'))
             }
         };
         let (host, port) = match address.strip_prefix('[') {

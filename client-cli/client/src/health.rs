@@ -81,12 +81,12 @@ fn parse_checks(body: &[u8]) -> Vec<Check> {
 
 fn parse_check(line: &str) -> Option<Check> {
     if let Some(rest) = line.strip_prefix("[+]") {
-        let name = rest.strip_suffix(" ok").unwrap_or(rest).trim().to_owned();
+        let name = rest.trim_suffix(" ok").trim().to_owned();
         return Some(Check { name, failure: None });
     }
     let rest = line.strip_prefix("[-]").or_else(|| line.strip_prefix("[!]"))?;
     let (name, reason) = rest.split_once(' ').unwrap_or((rest, "failed"));
-    let reason = reason.strip_prefix("failed:").unwrap_or(reason).trim();
+    let reason = reason.trim_prefix("failed:").trim();
     Some(Check { name: name.trim_end_matches(':').to_owned(), failure: Some(reason.to_owned()) })
 }
 

@@ -120,7 +120,7 @@ impl Token {
 }
 
 impl FromStr for Token {
-    type Err = std::convert::Infallible;
+    type Err = !;
 
     /// Equivalent to [`Token::new`]. Never fails, because an argument parser would print the secret
     /// in its error message.

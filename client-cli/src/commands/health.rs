@@ -87,7 +87,7 @@ impl Health {
             }
         }
         check_cluster_ids(&results)?;
-        if results.iter().all(|line| line.healthy) { Ok(()) } else { Err(Failure::Reported) }
+        results.iter().all(|line| line.healthy).ok_or(Failure::Reported)
     }
 }
 
@@ -226,7 +226,7 @@ impl EndpointHealth {
     /// `127.0.0.1:8080 is unreachable: connection refused`.
     fn format_line(&self, output: &Output<'_>) -> String {
         let endpoint = escape_control_chars(&self.endpoint);
-        let latency = self.took_ms.map(|ms| format!(" ({:.0} ms)", ms.ceil())).unwrap_or_default();
+        let latency = self.took_ms.map_or_default(|ms| format!(" ({:.0} ms)", ms.ceil()));
         if self.healthy {
             return format!("{endpoint} is {}{latency}", output.paint(Colour::Green, "healthy"));
         }

@@ -1,5 +1,6 @@
 //! End-to-end tests of argument parsing and command output, and shared test helpers.
 
+use std::assert_matches;
 use std::fmt::Write;
 use std::fs;
 use std::path::PathBuf;
@@ -227,7 +228,7 @@ fn strip_connection_options(help: &str) -> String {
     let Some((before, rest)) = help.split_once("\nConnection:\n") else {
         return help.to_owned();
     };
-    format!("{before}\n{}", rest.split_once("\n\n").map_or("", |(_, after)| after))
+    format!("{before}\n{}", rest.split_once("\n\n").map_or_default(|(_, after)| after))
 }
 
 #[tokio::test]
@@ -393,7 +394,7 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let line = format!("health --endpoints {good},{bad},{down}");
 
     let (text, result) = hearth(&line).await;
-    assert!(matches!(result, Err(Failure::Reported)));
+    assert_matches!(result, Err(Failure::Reported));
     let lines: Vec<&str> = text.lines().collect();
     assert!(lines[0].starts_with(&format!("{good} is healthy (")), "{text}");
     assert!(lines[1].starts_with(&format!("{bad} is unhealthy: leader: none for 2 s (")), "{text}");
@@ -401,7 +402,7 @@ async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     assert!(lines[0].ends_with(" ms)"), "{text}");
 
     let (text, result) = hearth(&format!("{line} -o json")).await;
-    assert!(matches!(result, Err(Failure::Reported)));
+    assert_matches!(result, Err(Failure::Reported));
     let mut list: Value = serde_json::from_str(&text).unwrap();
     assert!(list[0].as_object_mut().unwrap().remove("took_ms").unwrap().is_f64());
     assert_eq!(list[0], json!({"endpoint": good.to_string(), "healthy": true, "failing": []}));

@@ -119,7 +119,7 @@ pub(crate) fn if_match(text: &str) -> Result<Condition, String> {
     if text == "*" {
         return Ok(Condition::Exists);
     }
-    let digits = text.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).unwrap_or(text);
+    let digits = text.strip_circumfix('"', '"').unwrap_or(text);
     match digits.parse() {
         Ok(revision) if revision > 0 => Ok(Condition::Revision(revision)),
         _ => Err("expected a revision, or * to match any revision".to_owned()),

@@ -29,7 +29,7 @@ pub enum Failure {
     /// A key that must be absent already exists.
     #[error(
         "key {key:?} already exists{}",
-        revision.map(|revision| format!(" (revision {revision})")).unwrap_or_default()
+        revision.map_or_default(|revision| format!(" (revision {revision})"))
     )]
     KeyExists {
         /// The key.

@@ -149,7 +149,7 @@ async fn search(store: Store, Query(search): Query<SearchParameters>) -> Result<
 }
 
 async fn top(store: Store) -> Result<Json<Vec<(String, i64)>>> {
-    Ok(Json(store.get(TOP).await?.map(|entry| entry.value).unwrap_or_default()))
+    Ok(Json(store.get(TOP).await?.map_or_default(|entry| entry.value)))
 }
 
 /// A WebSocket with the clicks of every link, and then each click on any node.

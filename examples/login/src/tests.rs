@@ -1,5 +1,6 @@
 //! The tests of this example, and of `WebSessionStore`.
 
+use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::sync::Arc;
 
@@ -122,7 +123,7 @@ async fn records_are_hashed_unique_limited_and_expire() {
     }
 
     first.data.insert("large".to_owned(), json!("x".repeat(1536 << 10)));
-    assert!(matches!(sessions.save(&first).await, Err(session_store::Error::Encode(_))));
+    assert_matches!(sessions.save(&first).await, Err(session_store::Error::Encode(_)));
 
     // A row that has expired, but has not been deleted.
     row["expires_at"] = json!("2020-01-01T00:00:00Z");

@@ -45,8 +45,8 @@ pub const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// Also accepts the forms that compressing proxies produce: `W/"5"` (nginx), `"5-gzip"` (Caddy,
 /// Apache) and `"5--gzip"` (Jetty). They still identify exactly one revision.
 pub fn etag_revision(etag: &str) -> Option<u64> {
-    let quoted = etag.strip_prefix("W/").unwrap_or(etag);
-    let mut parts = quoted.strip_prefix('"')?.strip_suffix('"')?.split('-');
+    let quoted = etag.trim_prefix("W/");
+    let mut parts = quoted.strip_circumfix('"', '"')?.split('-');
     let digits = parts.next()?;
     let is_encoding = |part| matches!(part, "" | "br" | "compress" | "deflate" | "gzip" | "zstd");
     // "05" and "5" are different tags.

@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+use std::assert_matches;
 use std::path::Path;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
@@ -28,7 +29,7 @@ const ATTEMPTS_MAX: usize = 20;
 
 #[track_caller]
 fn assert_valid(status: ExitStatus) {
-    assert!(matches!(status.code(), Some(0..100)), "{status}");
+    assert_matches!(status.code(), Some(0..100), "{status}");
 }
 
 fn assert_exits_promptly(command: &mut Command) {

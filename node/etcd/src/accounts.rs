@@ -98,7 +98,7 @@ fn check_root(accounts: &Accounts) -> Result<(), EtcdError> {
 }
 
 fn require(holds: bool, error: EtcdError) -> Result<(), EtcdError> {
-    if holds { Ok(()) } else { Err(error) }
+    holds.ok_or(error)
 }
 
 fn user<'a>(accounts: &'a mut Accounts, name: &str) -> Result<&'a mut User, EtcdError> {

@@ -4,7 +4,6 @@
 //! number of consecutive objects. Its response is one line per message, `{"result":…}`, and may end
 //! with a line `{"error":…}`. The response can outlive the request body.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -229,7 +228,7 @@ pub(super) async fn stream_response<M: Message>(
     // hyper sends each item as one HTTP chunk, and etcd3gw parses each chunk as one message.
     let lines = stream::iter(first).chain(stream::iter(rest).flatten()).map(move |message| {
         let line = message.and_then(|result| encode(&call, &Line { result }));
-        Ok::<_, Infallible>(line.unwrap_or_else(|error| {
+        Ok::<_, !>(line.unwrap_or_else(|error| {
             format!("{}\n", json!({ "error": error_object(error.status()) })).into()
         }))
     });

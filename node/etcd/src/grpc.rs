@@ -4,7 +4,6 @@
 //! before it arrives. Here a message is read only once its memory is reserved, so that flow control
 //! holds the client back. It is not copied if it arrives in one piece.
 
-use std::convert::Infallible;
 use std::io::Read;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -276,12 +275,12 @@ struct ResponseBody<S>(Option<S>);
 
 impl<S: Stream<Item = Result<Bytes, Error>> + Unpin> HttpBody for ResponseBody<S> {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = !;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
         let Some(messages) = &mut self.0 else {
             return Poll::Ready(None);
         };

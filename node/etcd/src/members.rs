@@ -195,7 +195,7 @@ fn peer_address(urls: &[String]) -> Result<String, Error> {
         let message = format!("peerURLs: {} URLs, but a member has only one", urls.len());
         return Err(Error::new(Code::InvalidArgument, message));
     }
-    let url = urls.first().map_or("", String::as_str);
+    let url = urls.first().map_or_default(String::as_str);
     let address = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
     Ok(address.and_then(|it| parse_address(it).ok()).ok_or(EtcdError::MemberBadUrls)?)
 }

@@ -1,6 +1,5 @@
 //! Handling common to all calls: routing, authentication, roles, the audit log and metrics.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::Router;
@@ -193,7 +192,7 @@ impl Server {
 }
 
 /// Passes a request to the [`Server`] of its listener.
-async fn serve(surface: ApiSurface, mut request: Request) -> Result<Response, Infallible> {
+async fn serve(surface: ApiSurface, mut request: Request) -> Result<Response, !> {
     let connection = Connection::take(&mut request);
     let server = connection.as_ref().and_then(|it| it.server.state::<Arc<Server>>());
     let (Some(connection), Some(server)) = (&connection, server) else {

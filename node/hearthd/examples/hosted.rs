@@ -6,7 +6,6 @@ mod checkout;
 #[path = "../tests/common/lists.rs"]
 mod lists;
 
-use std::convert::Infallible;
 use std::fs::File;
 use std::io::Read;
 use std::net::SocketAddr;
@@ -91,7 +90,7 @@ async fn quiet(Path(seconds): Path<u64>) -> Body {
     let lines = stream::iter([(0, "start\n"), (seconds, "end\n")]);
     Body::from_stream(lines.then(|(seconds, line)| async move {
         sleep(Duration::from_secs(seconds)).await;
-        Ok::<_, Infallible>(line)
+        Ok::<_, !>(line)
     }))
 }
 

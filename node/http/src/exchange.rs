@@ -112,7 +112,7 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
     let completion = Completion {
         status,
         code: problem.map(Problem::code),
-        reason: problem.map_or("", Problem::detail),
+        reason: problem.map_or_default(Problem::detail),
         limit: problem.and_then(Problem::limit),
         requested_wait: response.extensions().get().copied().unwrap_or_default(),
     };

@@ -53,16 +53,9 @@ pub(super) fn end(span: Span, response: &mut Response) {
     if !is_stream {
         let respond_span = tracing::info_span!(target: traces::TARGET, parent: &span, "respond");
         let body = std::mem::take(response.body_mut());
+        // An exported span ends at its last exit.
+        let span = std::mem::DropGuard::new(span, |span| drop(span.enter()));
         // Tuple fields drop in order, so the child span ends first.
-        *response.body_mut() = Body::new(GuardedBody::new(body, (respond_span, EndOnDrop(span))));
-    }
-}
-
-/// Extends a span until it is dropped. An exported span otherwise ends at its last exit.
-struct EndOnDrop(Span);
-
-impl Drop for EndOnDrop {
-    fn drop(&mut self) {
-        drop(self.0.enter());
+        *response.body_mut() = Body::new(GuardedBody::new(body, (respond_span, span)));
     }
 }

@@ -5,7 +5,6 @@
 //! because it renders problem bodies, and axum then sets `Content-Length` and removes the body of a
 //! HEAD response.
 
-use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
 use anyhow::ensure;
@@ -112,6 +111,6 @@ pub async fn check_conflicts(application: &Router) -> anyhow::Result<()> {
 /// Returns the service of the route at `index` in the listener's [`RouteTable`].
 fn route_service(
     index: usize,
-) -> impl Service<Request, Response = Response, Error = Infallible, Future: Send> + Clone {
+) -> impl Service<Request, Response = Response, Error = !, Future: Send> + Clone {
     tower::service_fn(move |request| handle_request(index, request).map(Ok))
 }

@@ -37,7 +37,7 @@ impl Definition {
     /// Returns what precedes each word in the scope with this number. Each scope then has its own lists of
     /// rows, so a search in a small one is fast.
     pub(crate) fn word_prefix(&self, scope_id: i64) -> String {
-        self.scope_field.map_or_else(String::new, |_| format!("{scope_id}x"))
+        self.scope_field.map_or_default(|_| format!("{scope_id}x"))
     }
 }
 

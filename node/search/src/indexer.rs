@@ -10,7 +10,6 @@
 //! After any failure, it deletes the file and starts again.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -305,7 +304,7 @@ impl<'a> OpenIndex<'a> {
     }
 
     /// Applies the changes of the table until that fails, or the node stops.
-    async fn follow(mut self) -> anyhow::Result<Infallible> {
+    async fn follow(mut self) -> anyhow::Result<!> {
         let directory = self.directory.clone();
         let readers = blocking(move || Ok(Readers::open(&directory)?)).await?;
         let verify = async {
@@ -321,7 +320,7 @@ impl<'a> OpenIndex<'a> {
         }
     }
 
-    async fn apply_events(&mut self, readers: &Arc<Readers>) -> anyhow::Result<Infallible> {
+    async fn apply_events(&mut self, readers: &Arc<Readers>) -> anyhow::Result<!> {
         let mut wanted_revision = self.ready_revision;
         let mut revision = 0;
         let mut saved_revision = 0;

@@ -116,7 +116,7 @@ fn phrases(mut rest: &str, as_you_type: bool) -> Vec<Phrase> {
             return phrases;
         }
         let is_excluded = rest.starts_with('-');
-        rest = rest.strip_prefix('-').unwrap_or(rest);
+        rest = rest.trim_prefix('-');
         let quoted = rest.strip_prefix(is_quote);
         let unread = quoted.unwrap_or(rest);
         let length = unread.find(|it: char| is_quote(it) || quoted.is_none() && it.is_whitespace());

@@ -143,6 +143,7 @@ fn next_expiry_in_ms(state: &State, idempotency: &Idempotency, clock_ms: u64) ->
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
     use std::sync::Arc;
 
     use hearthdb_state::command::op::Op;
@@ -216,9 +217,9 @@ mod tests {
             full.check(&state_handle, &clock, &another)
         };
         let error = check(31_000).unwrap_err();
-        assert!(
-            matches!(error, ProposeError::IdempotencyTableFull { expires_in_ms: 1..=30_000, .. }),
-            "{error:?}"
+        assert_matches!(
+            error,
+            ProposeError::IdempotencyTableFull { expires_in_ms: 1..=30_000, .. }
         );
         check(61_000).unwrap();
     }

@@ -291,6 +291,8 @@ fn import_values(state: &mut State, importer: &mut ValueImporter) -> io::Result<
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use hearthdb_state::command::level::LEVEL_LATEST;
     use hearthdb_state::command::op::Attachment;
     use hearthdb_state::state::record::ValueV1;
@@ -351,6 +353,6 @@ mod tests {
         let cause = quarantine::Divergence::State { index: 7, local_hash: 1, majority_hash: 2 };
         quarantine::write_marker(&dir.path().join(QUARANTINE_FILE), cause).unwrap();
         let error = SurvivingNode::inspect(dir.path()).await.err().unwrap();
-        assert!(matches!(error, RecoveryError::Quarantined { .. }), "{error}");
+        assert_matches!(error, RecoveryError::Quarantined { .. }, "{error}");
     }
 }

@@ -1,6 +1,5 @@
 //! The simulated clients.
 
-use std::convert::Infallible;
 use std::error::Error;
 use std::time::Duration;
 
@@ -30,12 +29,7 @@ const CLIENTS: usize = 2;
 const KEYS: u64 = 5;
 
 /// Runs all kinds of clients against `store` until the workload ends, then checks its final state.
-pub(super) async fn run(
-    node: Name,
-    pause_ms_max: u64,
-    store: &RaftStore,
-    cluster: &Cluster,
-) -> Infallible {
+pub(super) async fn run(node: Name, pause_ms_max: u64, store: &RaftStore, cluster: &Cluster) -> ! {
     let clients =
         (0..CLIENTS).map(|number| client(format!("{node}.{number}"), pause_ms_max, store, cluster));
     tokio::join!(
@@ -48,7 +42,7 @@ pub(super) async fn run(
 }
 
 /// Records whether the node serves.
-async fn probe_service(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
+async fn probe_service(name: Name, store: &RaftStore, cluster: &Cluster) -> ! {
     loop {
         tokio::time::sleep(random_ms(1, 800)).await;
         let started = now();

@@ -1,6 +1,5 @@
 //! The process of a simulated node: its store and its clients.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -99,7 +98,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 /// Runs the checks of `/readyz` while the operator waits for the node.
-async fn probe_readiness(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
+async fn probe_readiness(name: Name, store: &RaftStore, cluster: &Cluster) -> ! {
     loop {
         wait_until(|| cluster.node(name).is_awaited).await;
         match store.ready_checks().await.into_iter().find_map(|(_, result)| result.err()) {
@@ -110,7 +109,7 @@ async fn probe_readiness(name: Name, store: &RaftStore, cluster: &Cluster) -> In
     }
 }
 
-async fn run_workload(name: Name, store: &Arc<RaftStore>, cluster: &Cluster) -> Infallible {
+async fn run_workload(name: Name, store: &Arc<RaftStore>, cluster: &Cluster) -> ! {
     let is_foreign = store.identity().cluster_id != cluster.node(name).internals.cluster_id;
     if is_foreign && cluster.node(name).has_wrong_disk {
         // A second cluster shares no history with the first. It only needs data to checkpoint.

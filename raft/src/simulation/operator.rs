@@ -4,7 +4,6 @@
 //! The procedures precede all damage to files, because an operator who empties one disk while
 //! another is damaged may destroy the last copy of a write.
 
-use std::convert::Infallible;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -357,7 +356,7 @@ fn has_second_cluster_data(dir: &Path) -> bool {
 }
 
 /// Requests random membership changes, and keeps at least three voters.
-pub(super) async fn reconfigure(name: Name, store: &RaftStore, cluster: &Cluster) -> Infallible {
+pub(super) async fn reconfigure(name: Name, store: &RaftStore, cluster: &Cluster) -> ! {
     loop {
         sleep(random_ms(1, 5000)).await;
         if !cluster.may_reconfigure.get() || cluster.is_change_in_flight() {

@@ -2,7 +2,6 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
@@ -99,7 +98,7 @@ pub(super) async fn run_script_tasks(
     name: &'static str,
     store: &Arc<RaftStore>,
     world: &World,
-) -> Infallible {
+) -> ! {
     loop {
         let task = world.script_tasks.borrow_mut().get_mut(name).and_then(Vec::pop);
         match task {

@@ -1,5 +1,6 @@
 //! In-process clusters whose members join, leave and change addresses.
 
+use std::assert_matches;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -152,7 +153,7 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
 
     // Remove the leader through a follower.
     let removed = apply_change(&n2, remove("n1"), None).await.unwrap_err();
-    assert!(matches!(removed, ChangeError::Risky { risk: Risk::EvenVoters, .. }), "{removed}");
+    assert_matches!(removed, ChangeError::Risky { risk: Risk::EvenVoters, .. }, "{removed}");
     let removed = apply_change(&n2, remove("n1"), Some(Risk::EvenVoters)).await.unwrap();
     assert_ne!(removed.leader_after, "n1");
     wait_for_voters(&n2, &["n2", "n3"]).await;
@@ -166,7 +167,7 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     assert!(has_key(&n2, "with three").await && has_key(&n2, "without n1").await);
     assert!(n2.status().term <= term + 1, "removed members must not trigger elections");
     let last = apply_change(&n2, remove("n2"), None).await.unwrap_err();
-    assert!(matches!(last, ChangeError::Impossible(_)), "{last}");
+    assert_matches!(last, ChangeError::Impossible(_), "{last}");
     for store in [n1, n2, n3] {
         close(store).await;
     }

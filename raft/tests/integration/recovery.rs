@@ -1,6 +1,7 @@
 //! Data directories with missing or outdated files. The node must either refuse to start and name
 //! the problem, or start with its data intact.
 
+use std::assert_matches;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -387,7 +388,7 @@ async fn restore_and_recovery_keep_indexes() {
         let store = open(&dir).await.unwrap();
         for a in [1, 5000] {
             let result = store.write(&Op::put("t/new", row(a))).await;
-            assert!(matches!(result, Err(WriteError::Index(_))), "{result:?}");
+            assert_matches!(result, Err(WriteError::Index(_)));
         }
         // This value left the index with its session.
         store.write(&Op::put("t/new", row(2))).await.unwrap();
@@ -474,5 +475,5 @@ async fn rejoin_reports_unreadable_superseded_marker() {
     // Reading a directory fails even for root.
     fs::create_dir(dir.path().join("superseded")).unwrap();
     let error = rejoin(&options(dir.path(), "h:1")).await.unwrap_err();
-    assert!(matches!(error, hearthdb_raft::RecoveryError::Open(OpenError::Storage(_))), "{error}");
+    assert_matches!(error, hearthdb_raft::RecoveryError::Open(OpenError::Storage(_)), "{error}");
 }

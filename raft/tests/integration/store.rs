@@ -1,5 +1,6 @@
 //! In-process tests of a store: durability across restarts, limits, history and watches.
 
+use std::assert_matches;
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::path::Path;
@@ -382,7 +383,7 @@ async fn history_and_open_watcher_survive_snapshot_install() {
 async fn memory_quota_applies_to_the_first_write() {
     let dir = TempDir::new().unwrap();
     let (store, _) = open_with(dir.path(), |it| it.memory_bytes_max = 100).await.unwrap();
-    assert!(matches!(store.write(&put("key", 200)).await, Err(WriteError::MemoryFull { .. })));
+    assert_matches!(store.write(&put("key", 200)).await, Err(WriteError::MemoryFull { .. }));
     close(store).await;
 }
 
@@ -411,12 +412,12 @@ async fn index_is_built_only_if_it_fits_in_memory() {
         status(store).await.map(|status| (status.state, status.entries)).unwrap()
     };
     let failed = build(&store).await;
-    assert!(matches!(&failed, (IndexState::Failed(it), 0) if it.contains("memory")), "{failed:?}");
+    assert_matches!(&failed, (IndexState::Failed(it), 0) if it.contains("memory"));
     close(store).await;
 
     let (store, _) = open_with(dir.path(), |_| ()).await.unwrap();
     assert_eq!(build(&store).await, (IndexState::Ready, 1200));
-    assert!(matches!(store.write(&Op::put("t/", json(7))).await, Err(WriteError::Index(_))));
+    assert_matches!(store.write(&Op::put("t/", json(7))).await, Err(WriteError::Index(_)));
     close(store).await;
 
     let full = |it: &mut StoreOptions| (it.data_bytes_max, it.memory_bytes_max) = (1000, 1000);

@@ -1,7 +1,6 @@
 //! A trace collector for tests that accepts OTLP over HTTP and keeps all spans in memory.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -96,10 +95,10 @@ impl Collector {
 async fn handle_export(
     spans: Arc<Mutex<Vec<Span>>>,
     request: Request<Incoming>,
-) -> Result<Response<String>, Infallible> {
+) -> Result<Response<String>, !> {
     let is_expected = request.uri().path() == "/v1/traces"
         && request.headers()["content-type"] == "application/x-protobuf";
-    let body = request.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    let body = request.into_body().collect().await.map_or_default(|body| body.to_bytes());
     let mut response = Response::new(String::new());
     match ExportTraceServiceRequest::decode(body) {
         Ok(export) if is_expected => {
@@ -114,7 +113,7 @@ fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
     let mut spans = Vec::new();
     for node_spans in export.resource_spans {
         let resource_attributes =
-            attributes(node_spans.resource.map(|resource| resource.attributes).unwrap_or_default());
+            attributes(node_spans.resource.map_or_default(|resource| resource.attributes));
         let node = resource_attributes.get("service.instance.id").cloned().unwrap_or_default();
         for span in node_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
             spans.push(Span {

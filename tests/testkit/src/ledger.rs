@@ -111,7 +111,7 @@ impl Customers {
     pub async fn wait_acknowledged(&self, count: usize) -> Result<()> {
         let current = || self.receipts.load(Ordering::Relaxed);
         let target = current() + count;
-        let is_reached = async || (current() >= target).then_some(()).ok_or("too few orders");
+        let is_reached = async || (current() >= target).ok_or("too few orders");
         wait::until(FINISH_TIMEOUT, "orders are acknowledged", is_reached).await
     }
 
@@ -278,7 +278,7 @@ mod tests {
             };
             let result =
                 snapshot.check(&[&receipt("a", responded[0], 0), &receipt("b", responded[1], 1)]);
-            let message = result.err().map(|error| error.to_string()).unwrap_or_default();
+            let message = result.err().map_or_default(|error| error.to_string());
             assert_eq!(message.split(':').next(), Some(expected));
         }
     }

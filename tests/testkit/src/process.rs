@@ -190,7 +190,7 @@ pub fn log_tail(log: &Path) -> String {
         file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES)))?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     };
     read().unwrap_or_else(|error| format!("({}: {error})", log.display()))
 }

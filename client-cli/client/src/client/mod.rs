@@ -510,8 +510,7 @@ impl AttemptError {
                 Self::ResponseLost(format!("received status {status} without error details"))
             }
             None => {
-                let detail =
-                    response.short_text().map(|line| format!(": {line}")).unwrap_or_default();
+                let detail = response.short_text().map_or_default(|line| format!(": {line}"));
                 Self::Fatal(response.protocol_error(format!("status {status}{detail}")))
             }
         }

@@ -1,5 +1,6 @@
 //! Tests for endpoint selection, retries and failover.
 
+use std::assert_matches;
 use std::time::{Duration, Instant};
 
 use hyper::header::HeaderValue;
@@ -81,9 +82,7 @@ async fn write_is_not_retried_after_connection_loss_or_timeout() {
         let client = client_with(&[&failing.endpoint, &other.endpoint], options);
         let error = put(&client).await.unwrap_err();
         assert_eq!(error.outcome(), Outcome::Unknown);
-        assert!(
-            matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint)
-        );
+        assert_matches!(error, Error::OutcomeUnknown { endpoint, .. } if endpoint == failing.endpoint);
         assert_eq!(request_counts(&failing, &other), (1, 0));
     }
 }
@@ -94,7 +93,7 @@ async fn write_is_not_retried_after_reused_connection_fails() {
     let client = server.client();
     client.cpu().await.unwrap();
     let error = put(&client).await.unwrap_err();
-    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
+    assert_matches!(error, Error::OutcomeUnknown { .. });
     assert_eq!(server.request_lines(), ["GET /cpu", "PUT /v1/kv/k"]);
 }
 
@@ -139,7 +138,7 @@ async fn proxy_error_makes_write_unknown_and_read_fail_over() {
     let other = MockServer::start(vec![json("3")]).await;
     let client = client(&[&proxy.endpoint, &other.endpoint]);
     let error = client.delete_ages("n", None).await.unwrap_err();
-    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error:?}");
+    assert_matches!(error, Error::OutcomeUnknown { .. });
     assert_eq!(client.cpu().await.unwrap(), 3);
 }
 
@@ -270,7 +269,7 @@ async fn sends_traceparent_and_token_but_never_prints_the_token() {
 
     let options = Options { token: Some("s3cret\n2".parse().unwrap()), ..Options::default() };
     let error = Client::new(vec![server.endpoint.clone()], options).err().unwrap();
-    assert!(matches!(&error, Error::Usage(text) if !text.contains("s3cret")), "{error:?}");
+    assert_matches!(&error, Error::Usage(text) if !text.contains("s3cret"));
 }
 
 #[test]
@@ -285,7 +284,7 @@ fn rejects_ambiguous_credentials_and_never_prints_the_password() {
 
 #[test]
 fn requires_at_least_one_endpoint() {
-    assert!(matches!(Client::new(Vec::new(), Options::default()), Err(Error::Usage(_))));
+    assert_matches!(Client::new(Vec::new(), Options::default()), Err(Error::Usage(_)));
 }
 
 #[tokio::test]
@@ -304,7 +303,7 @@ async fn health_check_queries_only_the_given_endpoint() {
         assert_eq!(health.failing_checks().collect::<Vec<_>>(), failing);
         assert_eq!(health.healthy, failing.is_empty());
     }
-    assert!(matches!(client.check_readiness(&other).await, Err(Error::Unreachable { .. })));
+    assert_matches!(client.check_readiness(&other).await, Err(Error::Unreachable { .. }));
     assert_eq!(server.request_lines(), ["GET /readyz?verbose"; 3]);
 }
 

@@ -1,5 +1,7 @@
 //! Tests of key requests that the CLI, and so its transcripts, cannot produce.
 
+use std::assert_matches;
+
 use super::PutOptions;
 use crate::error::Error;
 use crate::mock_server::{MockServer, json};
@@ -17,5 +19,5 @@ async fn empty_put_has_length_and_no_default_content_type() {
 async fn delete_prefix_rejects_empty_prefix() {
     let client = MockServer::start(Vec::new()).await.client();
     let result = client.kv_delete_prefix("", None).await;
-    assert!(matches!(result, Err(Error::Usage(_))));
+    assert_matches!(result, Err(Error::Usage(_)));
 }

@@ -107,8 +107,7 @@ impl Tls {
         // The system store may contain old certificates that cannot be parsed. Skip them.
         roots.add_parsable_certificates(native.certs);
         if roots.is_empty() {
-            let cause =
-                native.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            let cause = native.errors.first().map_or_default(|error| format!(" ({error})"));
             let message = format!(
                 "no system CA certificates found{cause}: specify the cluster's CA with --ca FILE \
                  or HEARTH_CA"

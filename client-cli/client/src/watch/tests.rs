@@ -1,5 +1,6 @@
 //! Tests of watches on streams that break, stall or are malformed.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use super::{Change, ElectionUpdate, Event, PutEvent, Watch, WatchOptions, WatchUpdate};
@@ -138,7 +139,7 @@ async fn resumes_on_another_node_after_last_event() {
     let first_server = MockServer::start(vec![first]).await;
     let second_server = serve(6, &[&put_event("8", "c")]).await;
     let mut watch = watch_all(&[&first_server.endpoint, &second_server.endpoint]);
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
+    assert_matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. });
     for id in ["6.1", "6"] {
         let WatchUpdate::Event(event) = watch.next().await.unwrap() else {
             panic!("expected an event")
@@ -233,7 +234,7 @@ async fn tries_every_node_once_after_compaction() {
         (serve_compacted(70).await, serve_compacted(50).await, closed_endpoint().await);
     let mut watch = client(&[&first.endpoint, &second.endpoint, &down]).watch(options_after("5"));
     let error = watch.next().await.unwrap_err();
-    assert!(matches!(&error, Error::Compacted { oldest_revision: Some(50), .. }), "{error:?}");
+    assert_matches!(&error, Error::Compacted { oldest_revision: Some(50), .. });
     assert_eq!(error.to_string(), "events were missed: oldest is 50");
     assert_eq!((first.request_lines().len(), second.request_lines().len()), (1, 1));
 }
@@ -251,7 +252,7 @@ async fn fails_over_from_overloaded_or_unreachable_node() {
 async fn fails_if_initially_unreachable_or_reconnect_times_out() {
     let down = closed_endpoint().await;
     let error = watch_all(&[&down]).next().await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unreachable { .. });
 
     let server =
         MockServer::start(vec![stream(5, &[], StreamEnd::Close), Reply::Close, Reply::Close]).await;
@@ -259,9 +260,9 @@ async fn fails_if_initially_unreachable_or_reconnect_times_out() {
         WatchOptions { reconnect_timeout: Duration::from_millis(100), ..WatchOptions::default() };
     let mut watch = server.client().watch(options);
     watch.next().await.unwrap();
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Disconnected { .. }));
+    assert_matches!(watch.next().await.unwrap(), WatchUpdate::Disconnected { .. });
     let error = watch.next().await.unwrap_err();
-    assert!(matches!(error, Error::Unreachable { .. }), "{error:?}");
+    assert_matches!(error, Error::Unreachable { .. });
 }
 
 #[tokio::test]
@@ -343,7 +344,7 @@ async fn watch_reports_error_event_and_resumes_on_another_node() {
     let stale = serve(4, &["id: 6\n\n", STALE_ERROR_EVENT]).await;
     let current = serve(6, &[&put_event("7", "k")]).await;
     let mut watch = watch_all(&[&stale.endpoint, &current.endpoint]);
-    assert!(matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
+    assert_matches!(watch.next().await.unwrap(), WatchUpdate::Opened { .. });
     assert_disconnected(&mut watch, &stale, "stale (no_leader)").await;
     assert_eq!(next_id(&mut watch).await, "7");
     current.requests()[0].assert_header("last-event-id: 6");
@@ -356,9 +357,7 @@ async fn election_stream_reports_error_event_and_resumes_on_another_node() {
     let stale = serve(4, &[leader, STALE_ERROR_EVENT]).await;
     let current = serve(6, &["event: vacant\ndata: {}\n\n"]).await;
     let mut watch = client(&[&stale.endpoint, &current.endpoint]).watch_election("e");
-    assert!(
-        matches!(watch.next().await.unwrap(), ElectionUpdate::Leader(Some(leader)) if leader.token == 3)
-    );
+    assert_matches!(watch.next().await.unwrap(), ElectionUpdate::Leader(Some(leader)) if leader.token == 3);
     let disconnected = ElectionUpdate::Disconnected {
         endpoint: stale.endpoint.clone(),
         reason: "stale (no_leader)".to_owned(),

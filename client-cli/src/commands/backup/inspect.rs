@@ -60,7 +60,7 @@ impl Inspect {
         command.args(self.skip_hash_check.then_some("--skip-hash-check")).arg("--").arg(&self.file);
         let status = command.status().map_err(|error| self.program.unavailable(&error))?;
         // It has printed the reason.
-        if status.success() { Ok(()) } else { Err(Failure::Exit(1)) }
+        status.success().ok_or(Failure::Exit(1))
     }
 }
 

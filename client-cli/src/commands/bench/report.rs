@@ -315,7 +315,7 @@ fn round_ms(ms: f64) -> f64 {
 
 /// Formats a latency for display. Returns an empty string if there were no responses.
 fn format_ms(ms: Option<f64>) -> String {
-    ms.map(|ms| format!("{ms:.2}")).unwrap_or_default()
+    ms.map_or_default(|ms| format!("{ms:.2}"))
 }
 
 fn per_second(count: u64, time: Duration) -> f64 {

@@ -80,7 +80,7 @@ pub(super) async fn apply_and_report(
 /// Turns a change description into a prompt such as `Remove n2?`.
 fn prompt_for(change: &str) -> String {
     let mut letters = change.chars();
-    let first = letters.next().map(|letter| letter.to_uppercase().to_string()).unwrap_or_default();
+    let first = letters.next().map_or_default(|letter| letter.to_uppercase().to_string());
     format!("{first}{}?", letters.as_str())
 }
 

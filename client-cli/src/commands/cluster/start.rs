@@ -52,7 +52,7 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     }
     let port = node.peer.port();
     let peer = node.peer.authority();
-    let host = peer.strip_suffix(&format!(":{port}")).unwrap_or(&peer);
+    let host = peer.trim_suffix(&format!(":{port}"));
     let http_port =
         node.http.map_or_else(|| free_http_port(node.peer.host(), cluster), Endpoint::port);
     let http = node.http.map_or_else(|| format!("{host}:{http_port}"), Endpoint::authority);

@@ -126,7 +126,7 @@ pub(super) async fn read_tables(client: &Client, output: &mut Output<'_>) -> Vec
     let tables = client.tables(Consistency::Local).await;
     let warn =
         |error: &Error| output.note(&format!("the keys are shown as they are stored: {error}"));
-    tables.inspect_err(warn).map(|tables| tables.items).unwrap_or_default()
+    tables.inspect_err(warn).map_or_default(|tables| tables.items)
 }
 
 fn to_rows(part: &Transaction, tables: &[TableSummary]) -> Vec<[String; 3]> {

@@ -64,7 +64,7 @@ fn row(change: &KeyChange) -> [String; 5] {
         change.revision.to_string(),
         format_local_time(change.time.as_deref(), "%FT%T%.3f%:z"),
         change.event.to_string(),
-        change.version.map(|version| version.to_string()).unwrap_or_default(),
-        change.bytes.map(format_size).unwrap_or_default(),
+        change.version.map_or_default(|version| version.to_string()),
+        change.bytes.map_or_default(format_size),
     ]
 }

@@ -33,7 +33,7 @@ impl Hold {
             true => "released".to_owned(),
             false => format!("held for {}", humantime::format_duration(self.duration)),
         };
-        let time = history.oldest_time.as_ref().map(|time| format!("{time}, ")).unwrap_or_default();
+        let time = history.oldest_time.as_ref().map_or_default(|time| format!("{time}, "));
         let line = format!(
             "{state}: the history reaches back to {time}revision {}",
             history.oldest_revision

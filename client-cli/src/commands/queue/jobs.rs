@@ -63,7 +63,7 @@ impl Listing {
         }
         if is_empty {
             super::ensure_exists(&client.cluster().await?, &self.queue)?;
-            let kind = state.map(|state| format!("{} ", state.name())).unwrap_or_default();
+            let kind = state.map_or_default(|state| format!("{} ", state.name()));
             output.note(&format!("queue {} has no {kind}jobs", self.queue));
         }
         Ok(())

@@ -111,7 +111,7 @@ impl Node {
 
     /// Assigns the default ports, or the next ones that no node in `others` uses on the same host.
     pub(super) fn assign_addresses(&self, others: &[NodeAddresses]) -> NodeAddresses {
-        let host = self.hosts.first().map(String::as_str).unwrap_or_default();
+        let host = self.hosts.first().map_or_default(String::as_str);
         let free = |first: u16, taken: fn(&NodeAddresses) -> &str| {
             let mut ports = (first..=u16::MAX).map(|port| format_address(host, port));
             let free = ports.find(|address| others.iter().all(|other| taken(other) != address));

@@ -85,7 +85,7 @@ fn message(error: &rusqlite::Error) -> String {
 fn missing_table(error: &rusqlite::Error) -> Option<String> {
     let message = message(error);
     let name = message.strip_prefix("no such table: ")?;
-    Some(name.strip_prefix("main.").unwrap_or(name).to_owned())
+    Some(name.trim_prefix("main.").to_owned())
 }
 
 /// Describes a statement that SQLite cannot compile.

@@ -88,7 +88,7 @@ impl SnapshotArgs {
         let consistency = self.read_args.consistency();
         let tables = client.tables(consistency).await?;
         let readable = tables.items.first().filter(|_| tables.is_restricted);
-        let prefix = readable.map(|table| table.prefix.clone()).unwrap_or_default();
+        let prefix = readable.map_or_default(|table| table.prefix.clone());
         let keys = ListOptions { prefix, ..ListOptions::default() };
         let past = self.past.resolve(&keys, &client, output).await?;
         let source = Source::Cluster { client, consistency, is_past: self.past.is_set() };

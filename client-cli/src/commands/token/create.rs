@@ -61,8 +61,7 @@ impl Create {
         };
         let time = expires_in_ms
             .map(Duration::from_millis)
-            .map(|time| format!(", valid for {}", format_ttl(Some(time))))
-            .unwrap_or_default();
+            .map_or_default(|time| format!(", valid for {}", format_ttl(Some(time))));
         output.note(&format!(
             "created token {name} ({id}) with role {role}{scope}{time}. Store it now: it cannot \
              be shown again"

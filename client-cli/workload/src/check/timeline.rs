@@ -44,7 +44,7 @@ pub fn render_html(operations: &[&Operation]) -> String {
 fn scaled_spans<'a>(operations: &[&'a Operation]) -> Vec<(&'a Operation, (f64, f64))> {
     let mut sorted = operations.to_vec();
     sorted.sort_unstable_by_key(|operation| operation.begin);
-    let first = sorted.first().map_or(Duration::ZERO, |operation| operation.begin);
+    let first = sorted.first().map_or_default(|operation| operation.begin);
     let last = sorted.iter().map(|operation| operation.end).max().unwrap_or_default();
     let total = (last - first).as_secs_f64().max(1e-9);
     let scale = |time: Duration| (time - first).as_secs_f64() / total;

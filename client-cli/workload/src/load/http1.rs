@@ -167,7 +167,7 @@ impl ResponseHead {
         let (mut offset, mut status, mut length, mut closes) = (0, None, None, false);
         while let Some(end) = response[offset..].iter().position(|byte| *byte == b'\n') {
             let line = &response[offset..offset + end];
-            let line = line.strip_suffix(b"\r").unwrap_or(line);
+            let line = line.trim_suffix(b"\r");
             offset += end + 1;
             let Some(status) = status else {
                 status = Some(parse_status(line)?);

@@ -84,7 +84,7 @@ impl Request {
         let is_success = matches!(head.status, 200 | 201 | 204)
             && self.expected_body_bytes.is_none_or(|body_bytes| body_bytes == head.body_bytes)
             && self.forbidden_text.is_none_or(|text| !contains(connection.body(), text.as_bytes()));
-        if is_success { Ok(()) } else { Err(describe_failure(&head, connection.body())) }
+        is_success.ok_or_else(|| describe_failure(&head, connection.body()))
     }
 }
 

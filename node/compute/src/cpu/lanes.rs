@@ -55,7 +55,7 @@ impl Lanes {
             let mut z = state;
             z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
             z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-            Ok::<u64, std::convert::Infallible>(z ^ (z >> 31))
+            Ok::<u64, !>(z ^ (z >> 31))
         };
         let Ok(lanes) = Self::from_words(word);
         lanes

@@ -1,8 +1,6 @@
 //! Tests that the samples are uniform and identical on every instruction set. All seeds are fixed,
 //! so the tests are deterministic.
 
-use std::convert::Infallible;
-
 use super::*;
 use crate::cpu::lanes::xoshiro_next;
 
@@ -168,6 +166,6 @@ fn sums_have_expected_mean_and_variance() {
 #[test]
 fn lanes_are_never_all_zeros() {
     let mut words = std::iter::repeat_n(0, 4).chain(1..);
-    let Ok(lanes) = Lanes::from_words(|| Ok::<u64, Infallible>(words.next().unwrap()));
+    let Ok(lanes) = Lanes::from_words(|| Ok::<u64, !>(words.next().unwrap()));
     assert_eq!(lanes.0[0][0], 1);
 }

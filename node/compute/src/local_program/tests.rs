@@ -1,6 +1,7 @@
 //! Tests with real programs, mostly shell scripts. They poll for conditions with a timeout instead
 //! of sleeping.
 
+use std::assert_matches;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -176,14 +177,14 @@ async fn classifies_spawn_errors() {
     use LocalProgramError::{ExecutableNotFound, NotExecutable, WorkingDirInaccessible};
     let absent = dir.path().join("absent");
     let error = run(config(&absent, &[])).await.unwrap_err();
-    assert!(matches!(&error, ExecutableNotFound { path, .. } if *path == absent), "{error}");
+    assert_matches!(&error, ExecutableNotFound { path, .. } if *path == absent, "{error}");
     assert!(
         error.to_string().starts_with(&format!("{} does not exist", absent.display())),
         "{error}"
     );
 
     let error = run(config(script("a", "#!/no/such/shell\n", 0o755), &[])).await.unwrap_err();
-    assert!(matches!(error, ExecutableNotFound { .. }), "{error}");
+    assert_matches!(error, ExecutableNotFound { .. }, "{error}");
     let mut not_executable = vec![script("b", "#!/bin/sh\n", 0o644), dir.path().into()];
     // A file without a shebang is not run as a script, except on macOS, where `execvp` falls back
     // to a shell.
@@ -192,13 +193,13 @@ async fn classifies_spawn_errors() {
     }
     for program in not_executable {
         let error = run(config(program, &[])).await.unwrap_err();
-        assert!(matches!(error, NotExecutable { .. }), "{error}");
+        assert_matches!(error, NotExecutable { .. }, "{error}");
     }
 
     let bad_dir =
         Fixture::new(LocalProgramConfig { working_dir: absent.clone(), ..shell("exit 0") });
     let error = bad_dir.run().await.unwrap_err();
-    assert!(matches!(&error, WorkingDirInaccessible { path, .. } if *path == absent), "{error}");
+    assert_matches!(&error, WorkingDirInaccessible { path, .. } if *path == absent, "{error}");
     assert_eq!(bad_dir.exit_count("spawn_error"), 1);
     bad_dir.wait_idle().await;
 }
@@ -283,7 +284,7 @@ async fn simulated_timeout_kills_program_and_children() {
         pids
     });
     let error = result.unwrap().unwrap_err();
-    assert!(matches!(error, LocalProgramError::Timeout { after } if after == timeout), "{error}");
+    assert_matches!(error, LocalProgramError::Timeout { after } if after == timeout, "{error}");
     wait_until_dead(leader, child).await;
     assert_eq!(fixture.exit_count("timeout"), 1);
     fixture.wait_idle().await;
@@ -339,10 +340,8 @@ async fn kills_program_that_exceeds_output_limit() {
         "echo $$; while :; do echo 0123456789012345678901234567890123456789; done",
     ));
     let error = fixture.run().await.unwrap_err();
-    assert!(
-        matches!(error, LocalProgramError::OutputLimit { bytes } if bytes == 1024 * 1024),
-        "{error}"
-    );
+    assert_matches!(error, LocalProgramError::OutputLimit { bytes } if bytes == 1024 * 1024,
+        "{error}");
     fixture.wait_idle().await;
     assert_eq!(fixture.exit_count("flood"), 1);
 }
@@ -358,10 +357,8 @@ async fn death_by_signal_is_not_an_exit_status() {
     for signal in [6, 9, 11, 15] {
         let fixture = Fixture::new(shell(&format!("kill -{signal} $$")));
         let error = fixture.run().await.unwrap_err();
-        assert!(
-            matches!(error, LocalProgramError::Signal { signal: actual } if actual == signal),
-            "{error}"
-        );
+        assert_matches!(error, LocalProgramError::Signal { signal: actual } if actual == signal,
+            "{error}");
         assert_eq!(fixture.exit_count("signal"), 1);
     }
 }
@@ -473,7 +470,7 @@ async fn failed_precompute_run_is_not_pooled() {
     let fixture = Fixture::new(LocalProgramConfig { pool: pool_config(3), ..shell("kill -9 $$") });
     wait_until("a run has failed", || fixture.exit_count("signal") >= 1).await;
     let error = fixture.run().await.unwrap_err();
-    assert!(matches!(error, LocalProgramError::Signal { signal: 9 }), "{error}");
+    assert_matches!(error, LocalProgramError::Signal { signal: 9 }, "{error}");
     assert_eq!(fixture.metric(POOL_READY_METRIC), 0);
 }
 

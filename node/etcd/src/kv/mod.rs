@@ -147,7 +147,7 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
 
 fn authorize_txn(call: &Call, store: &RaftStore, txn: &Txn) -> Result<(), Problem> {
     let is_allowed = store.policy().allows_txn(&*call.check()?, txn);
-    if is_allowed { Ok(()) } else { Err(Rejection::Forbidden.into()) }
+    is_allowed.ok_or(Rejection::Forbidden.into())
 }
 
 /// Estimates the cost of a transaction from its operations and the local state.

@@ -5,7 +5,6 @@
 //! read. These handlers therefore use the request layer instead of a [`hearth::Store`].
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::fmt;
 use std::ops::Bound;
 
@@ -174,7 +173,7 @@ async fn list(
     let chunks = stream::unfold((rows, reservation), |(mut rows, reservation)| async {
         // A fast reader must not monopolize the worker thread.
         tokio::task::yield_now().await;
-        (!rows.is_finished()).then(|| (Ok::<_, Infallible>(rows.next_chunk()), (rows, reservation)))
+        (!rows.is_finished()).then(|| (Ok::<_, !>(rows.next_chunk()), (rows, reservation)))
     });
     Ok((headers, json, Body::from_stream(chunks)).into_response())
 }

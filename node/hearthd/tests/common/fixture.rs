@@ -59,7 +59,7 @@ impl ThreeNodes {
 pub const LONG_LOCK_WAIT: Duration = Duration::from_secs(3600);
 
 pub async fn wait_until(description: &str, mut condition: impl AsyncFnMut() -> bool) {
-    wait_for(description, async || condition().await.then_some(()).ok_or("still false")).await;
+    wait_for(description, async || condition().await.ok_or("still false")).await;
 }
 
 pub async fn next_event(events: &mut EventStream) -> Event {

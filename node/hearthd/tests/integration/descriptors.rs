@@ -1,6 +1,7 @@
 //! Clients that hold connections open cannot exhaust the file descriptors that a node needs
 //! internally.
 
+use std::assert_matches;
 use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
@@ -85,7 +86,7 @@ fn warns_only_about_configured_values_over_budget() {
         ),
     ] {
         let warnings = startup_warnings(1024, &flags);
-        assert!(matches!(&warnings[..], [only] if only.contains(key)), "{warnings:?}");
+        assert_matches!(&warnings[..], [only] if only.contains(key), "{warnings:?}");
     }
 }
 

@@ -318,7 +318,7 @@ fn every_readiness_check_can_be_excluded() {
     let node = TestNode::start_ready(&[]);
     let response = node.get("/readyz?verbose");
     let checks: Vec<&str> =
-        response.lines().filter_map(|line| line.strip_prefix("[+]")?.strip_suffix(" ok")).collect();
+        response.lines().filter_map(|line| line.strip_circumfix("[+]", " ok")).collect();
     assert!(checks.len() > 6, "{response}");
     for check in checks {
         let response = node.get(&format!("/readyz?verbose&exclude={check}"));

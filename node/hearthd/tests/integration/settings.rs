@@ -114,7 +114,7 @@ fn reference_lists_the_action_of_every_route() {
         );
     }
     for (path, gateway, action) in hearthdb_etcd::methods::actions() {
-        let gateway = gateway.map(|path| format!("`/v3/{path}` ")).unwrap_or_default();
+        let gateway = gateway.map_or_default(|path| format!("`/v3/{path}` "));
         page += &format!("| `{path}` | {gateway}| {action:?} |\n");
     }
     hearthdb_testkit::golden::compare("docs/reference/actions.md", &page).unwrap();

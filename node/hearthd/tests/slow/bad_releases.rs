@@ -164,7 +164,7 @@ async fn aborting_job_costs_one_node_although_that_is_slow_to_exit() {
     let mut dying = None;
     wait_until("the job runs", async || {
         let record = cluster.client(0).get_json("v1/kv/hearth/jobs/hearthd/abort").await;
-        let name = record.map(|record| record["running"]["node"].clone()).unwrap_or_default();
+        let name = record.map_or_default(|record| record["running"]["node"].clone());
         dying = (0..3).find(|node| name == format!("n{}", node + 1));
         dying.is_some()
     })

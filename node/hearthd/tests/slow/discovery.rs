@@ -1,5 +1,6 @@
 //! A client outlives every node that it was given.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use hearth_client::client::Client;
@@ -33,7 +34,7 @@ async fn watch_survives_replacement_of_every_configured_node() {
     let client = cluster.typed_client(options).unwrap();
     let mut watch = client.watch(WatchOptions::default());
     let opened = watch.next().await.unwrap();
-    assert!(matches!(opened, WatchUpdate::Opened { .. }), "{opened:?}");
+    assert_matches!(opened, WatchUpdate::Opened { .. });
 
     // The number of voters stays odd, so n4 remains a non-voter.
     for (names, non_voters) in [(&["n2", "n3"][..], &[][..]), (&["n4"], &["n4"])] {

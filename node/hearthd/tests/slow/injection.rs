@@ -196,7 +196,7 @@ impl Operation<'_> {
         if let (Field::Property(pointer), Some(body)) = (field, &mut body) {
             *body.pointer_mut(pointer).context("resolve the pointer in the sample")? = text.into();
         }
-        let body = body.map(|body| body.to_string()).unwrap_or_default();
+        let body = body.map_or_default(|body| body.to_string());
         let line = format!("{} {path}?{}", self.method, query.join("&"));
         client.request(&line, &headers, body).await.map(Some)
     }
@@ -258,7 +258,7 @@ fn operations(document: &Value) -> Result<Vec<Operation<'_>>> {
                 .map(|(_, sample)| sample.clone());
             let mut expected = BTreeSet::new();
             collect_properties(document, schema, &mut expected);
-            let sample_text = sample.as_ref().map(ToString::to_string).unwrap_or_default();
+            let sample_text = sample.as_ref().map_or_default(ToString::to_string);
             let missing =
                 expected.iter().find(|property| !sample_text.contains(&format!("\"{property}\":")));
             ensure!(missing.is_none(), "{name}: the sample is missing {missing:?}");

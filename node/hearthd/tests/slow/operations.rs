@@ -13,6 +13,7 @@
 //!   notification.
 //! - `--yes` is added to commands that would prompt.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -360,7 +361,7 @@ fn each_block_is_one_command_for_one_machine() {
         );
         let joined = block.replace("\\\n", "").replace("&&\n", "");
         let commands: Vec<_> = joined.lines().filter(|line| !line.starts_with('#')).collect();
-        assert!(matches!(commands[..], [_] | ["{", .., "}"]), "join the steps with &&:\n{block}");
+        assert_matches!(commands[..], [_] | ["{", .., "}"], "join the steps with &&:\n{block}");
     }
 }
 

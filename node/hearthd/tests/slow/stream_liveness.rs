@@ -1,6 +1,7 @@
 //! Streams and lock waits stay open regardless of the writes applied, and end when their node
 //! becomes stale.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -149,7 +150,7 @@ async fn assert_streams_end_after(fault: impl AsyncFnOnce(&Cluster, usize)) {
     let options = Options { token: leader.token().map(Token::new), ..Options::default() };
     let client = Client::new(endpoints, options).unwrap();
     let mut resumable_watch = client.watch(WatchOptions::default());
-    assert!(matches!(resumable_watch.next().await.unwrap(), WatchUpdate::Opened { .. }));
+    assert_matches!(resumable_watch.next().await.unwrap(), WatchUpdate::Opened { .. });
 
     let revision = follower.revision().await.unwrap();
     fault(&cluster, follower_index).await;

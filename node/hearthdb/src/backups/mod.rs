@@ -196,7 +196,7 @@ pub(crate) const TOPIC: &str = "backup";
 
 /// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
 pub(crate) fn unavailable_reason(store: &RaftStore) -> String {
-    store.status().quarantine.map(|cause| cause.to_string()).unwrap_or_default()
+    store.status().quarantine.map_or_default(|cause| cause.to_string())
 }
 
 async fn write_backup(

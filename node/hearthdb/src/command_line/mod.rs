@@ -127,7 +127,7 @@ pub(crate) fn write_man_pages(
 pub(crate) fn completion_script(program: &Program, shell: clap_complete::Shell) -> String {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut parser(program), program.name, &mut script);
-    String::from_utf8_lossy(&script).into_owned()
+    String::from_utf8_lossy_owned(script)
 }
 
 fn parser(program: &Program) -> clap::Command {

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::io::Write as _;
 use std::time::Duration;
 
@@ -515,7 +516,7 @@ fn help_and_version_are_not_errors() {
     for flag in ["--help", "--version"] {
         // An invalid variable must not prevent the user from reading the help.
         let result = parse(&[("HEARTH_NAME", "a b")], &[flag]);
-        assert!(matches!(result, Ok(Action::Print(text)) if text.contains("hearthd")));
+        assert_matches!(result, Ok(Action::Print(text)) if text.contains("hearthd"));
     }
 }
 
@@ -529,7 +530,7 @@ fn short_help_fits_one_screen_and_agrees_with_grouped_help() {
     assert!(short.lines().count() < 24 && short.lines().all(|line| line.chars().count() <= 80));
     for line in short.lines().filter(|line| line.starts_with("  ")) {
         let name = line.split_whitespace().next().unwrap();
-        let default = line.find("[default").map_or("", |start| &line[start..]);
+        let default = line.find("[default").map_or_default(|start| &line[start..]);
         assert!(long.contains(&format!("  {name}")) && long.contains(default), "{line}");
     }
     for heading in ["Node", "Membership", "Security", "Storage", "etcd API"] {

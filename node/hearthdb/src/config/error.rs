@@ -25,7 +25,7 @@ pub(crate) fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError 
             format!("invalid value for {name}{cause}")
         }
         (ErrorKind::ValueValidation, Some(value)) => {
-            let cause = error.source().map(ToString::to_string).unwrap_or_default();
+            let cause = error.source().map_or_default(ToString::to_string);
             format!("invalid value {value:?} for {name}: {cause}")
         }
         (ErrorKind::InvalidValue | ErrorKind::ValueValidation, None) => {

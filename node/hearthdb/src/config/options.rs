@@ -127,7 +127,7 @@ impl NodeOptions {
     /// store, and flushing traces and logs. A supervisor must wait longer than this before killing
     /// the process, and `shutdown_timeout` longer again if the application has shutdown hooks.
     pub fn shutdown_duration_max(&self) -> Duration {
-        let traces = self.traces.as_ref().map_or(Duration::ZERO, |_| traces::SHUTDOWN_TIMEOUT);
+        let traces = self.traces.as_ref().map_or_default(|_| traces::SHUTDOWN_TIMEOUT);
         let parts = [
             self.shutdown_delay,
             self.shutdown_quorum_timeout,

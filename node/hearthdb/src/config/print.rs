@@ -15,7 +15,7 @@ pub(super) fn to_toml(program: &Program, value: impl Fn(&Arg) -> Option<Value>) 
             out += &format!("\n[{section}]\n");
         }
         for (key, arg) in keys {
-            let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+            let help = arg.get_help().map_or_default(ToString::to_string);
             let is_unset = |value: &Value| key == "join" && *value == Value::Array(Vec::new());
             // Writing to a string cannot fail.
             let _ = match value(&arg).filter(|value| !is_unset(value)) {

@@ -104,7 +104,7 @@ impl LineSender {
     /// Returns the line with its prefix and a trailing newline.
     fn format_line(&self, line: &[u8], truncated_bytes: usize) -> Vec<u8> {
         let mut framed = self.prefix.clone().into_bytes();
-        framed.extend_from_slice(line.strip_suffix(b"\r").unwrap_or(line));
+        framed.extend_from_slice(line.trim_suffix(b"\r"));
         if truncated_bytes > 0 {
             framed.extend_from_slice(format!(" … {truncated_bytes} more bytes").as_bytes());
         }

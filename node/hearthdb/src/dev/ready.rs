@@ -82,7 +82,7 @@ async fn get(address: SocketAddr, target: &str) -> io::Result<String> {
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await?;
-    Ok(String::from_utf8_lossy(&response).into_owned())
+    Ok(String::from_utf8_lossy_owned(response))
 }
 
 /// Succeeds if the status is 200. Otherwise returns the failing checks, from lines of the form

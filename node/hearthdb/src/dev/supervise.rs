@@ -1,6 +1,5 @@
 //! Supervises the cluster's child processes: starts them, restarts those that exit, and stops them.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -133,7 +132,7 @@ impl Cluster {
     }
 
     /// Implements `--kill-leader-every`.
-    async fn kill_leaders(&self) -> Infallible {
+    async fn kill_leaders(&self) -> ! {
         let Some(interval) = self.kill_leader_every else { std::future::pending().await };
         loop {
             sleep(interval).await;

@@ -51,7 +51,7 @@ impl WelcomeMessage {
             let (name, app, api) = (&node.name, app.unwrap_or_default(), node.http_address);
             lines.push(format!("  {name}  {app}http://{api}  pid {pid}"));
         }
-        let first = nodes.first().map(|node| node.http_address.to_string()).unwrap_or_default();
+        let first = nodes.first().map_or_default(|node| node.http_address.to_string());
         lines.push("try:".to_owned());
         lines
             .extend(self.examples.iter().chain([&self.status_command]).map(|it| format!("  {it}")));

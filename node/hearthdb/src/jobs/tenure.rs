@@ -33,7 +33,7 @@ pub(super) struct HolderRecord {
 impl HolderRecord {
     pub(super) async fn read(store: &Store, lock: &str) -> anyhow::Result<Self> {
         match store.get(RECORDS.key(lock)).await {
-            Ok(entry) => Ok(entry.map(|entry| entry.value).unwrap_or_default()),
+            Ok(entry) => Ok(entry.map_or_default(|entry| entry.value)),
             Err(error) if error.code() == Code::UnexpectedValue => {
                 tracing::warn!(%error, "replacing the record of a job");
                 Ok(Self::default())

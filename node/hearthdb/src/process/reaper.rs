@@ -9,7 +9,6 @@
 //! every child of the main thread is an orphan. The reaper therefore never steals the exit status
 //! of a program that a handler has started.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use rustix::process::wait;
@@ -20,7 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 const REAP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reaps orphans, if this process inherits any. Must be awaited on the main thread.
-pub async fn reap() -> Infallible {
+pub async fn reap() -> ! {
     let Some(wait_options) = hearthdb_sys::orphan_wait_options() else {
         std::future::pending().await
     };

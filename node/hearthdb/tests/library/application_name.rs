@@ -28,7 +28,7 @@ async fn assert_refused(name: &'static str, recorded: &str, flags: &[String]) {
 }
 
 async fn last_job(node: &Node) -> String {
-    node.store().get(JOB).await.unwrap().map(|entry| entry.value).unwrap_or_default()
+    node.store().get(JOB).await.unwrap().map_or_default(|entry| entry.value)
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ const JOB_ROWS: Table<Value> = Table::new("hearth/queues/");
 /// Returns an application with a queue and a singleton of the same name. The latter sends its store.
 fn app(stores: mpsc::UnboundedSender<Store>) -> App {
     async fn work(_: Job, succeeds: bool) -> Result<()> {
-        succeeds.then_some(()).ok_or_else(|| Error::new(Code::Internal, "long ".repeat(99)))
+        succeeds.ok_or_else(|| Error::new(Code::Internal, "long ".repeat(99)))
     }
     empty_app().worker(WORK, 4, work).singleton("work", move |store| {
         drop(stores.send(store));

@@ -1,5 +1,6 @@
 //! Starting and stopping nodes, and the settings of an application.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -232,7 +233,5 @@ async fn data_survives_restarts_while_old_stores_and_watches_are_kept() {
     cluster.kill(leader);
     assert_eq!(survivor.get(GREETING).await.unwrap().unwrap().value, "one");
     survivor.put(GREETING, "two").await.unwrap();
-    assert!(
-        matches!(within_timeout(watch.next()).await, Some(Ok(Event::Put(it))) if it.value == "two")
-    );
+    assert_matches!(within_timeout(watch.next()).await, Some(Ok(Event::Put(it))) if it.value == "two");
 }

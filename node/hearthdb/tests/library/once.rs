@@ -1,5 +1,6 @@
 //! Exactly-once routes.
 
+use std::assert_matches;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -258,8 +259,8 @@ async fn records_are_out_of_reach_of_clients() {
         assert_eq!(send_add(client(&cluster, 0), key, 1).await, "1");
         assert_eq!(store.list(all).names().await.unwrap(), ["app/sum"]);
         assert_eq!(store.transact(async |tx| tx.delete_range(all, ..).await).await.unwrap(), 1);
-        assert!(matches!(events.next().await, Some(Ok(Event::Put(it))) if it.name == "app/sum"));
-        assert!(matches!(events.next().await, Some(Ok(Event::Delete { .. }))));
+        assert_matches!(events.next().await, Some(Ok(Event::Put(it))) if it.name == "app/sum");
+        assert_matches!(events.next().await, Some(Ok(Event::Delete { .. })));
     }
     let key = "\0hearth/~0123456789abc";
     let put = json!([{"op": "put", "key": key, "value": ""}]);

@@ -1,5 +1,6 @@
 //! The typed store. Every test runs on the store of a follower, and on the remote client.
 
+use std::assert_matches;
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
@@ -149,11 +150,9 @@ async fn watches(store: Store) -> Result<()> {
     store.put(NUMBERS.key("brief"), &7).ttl(Duration::from_millis(1)).await?;
 
     for number in 0..1010 {
-        assert!(matches!(next(&mut all).await?, Event::Put(entry) if entry.value == number));
+        assert_matches!(next(&mut all).await?, Event::Put(entry) if entry.value == number);
     }
-    assert!(
-        matches!(next(&mut all).await?, Event::Synced { revision, .. } if revision == first - 1)
-    );
+    assert_matches!(next(&mut all).await?, Event::Synced { revision, .. } if revision == first - 1);
     for events in [&mut changes, &mut all, &mut store.watch(NUMBERS).after(first - 1).await?] {
         let Event::Put(put) = next(events).await? else { panic!("expected a put") };
         assert_eq!(
@@ -165,8 +164,8 @@ async fn watches(store: Store) -> Result<()> {
             panic!("expected a deletion")
         };
         assert_eq!((&*name, revision, is_expired), ("text", first + 3, false));
-        assert!(matches!(next(events).await?, Event::Put(entry) if entry.value == 7));
-        assert!(matches!(next(events).await?, Event::Delete { is_expired: true, .. }));
+        assert_matches!(next(events).await?, Event::Put(entry) if entry.value == 7);
+        assert_matches!(next(events).await?, Event::Delete { is_expired: true, .. });
     }
     Ok(())
 }

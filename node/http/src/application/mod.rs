@@ -10,7 +10,6 @@ mod role;
 mod sse;
 mod tunnel;
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::panic::AssertUnwindSafe;
@@ -124,11 +123,7 @@ impl Exchange {
         self.id.to_str().unwrap_or_default()
     }
 
-    async fn run(
-        &self,
-        span: Option<Box<Span>>,
-        handler: &mut RouteFuture<Infallible>,
-    ) -> Response {
+    async fn run(&self, span: Option<Box<Span>>, handler: &mut RouteFuture<!>) -> Response {
         let (node, started) = (&self.connection.server.node, Instant::now());
         let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
         let handler = poll_fn(|context| {

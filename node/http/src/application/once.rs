@@ -166,7 +166,7 @@ impl<S: Send + Sync, M, E: FromRequest<S, M>> FromRequest<S, (M,)> for Once<E> {
         let bytes = bytes.map_err(IntoResponse::into_response)?;
         let request = key.map(|key| {
             // The host differs between the nodes.
-            let target = exchange.uri.path_and_query().map_or("", |target| target.as_str());
+            let target = exchange.uri.path_and_query().map_or_default(|target| target.as_str());
             let principal = head.extensions.get().and_then(Principal::name);
             KeyedRequest {
                 principal: principal.unwrap_or_default().to_owned(),

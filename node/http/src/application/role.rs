@@ -137,7 +137,7 @@ impl Role {
         let error = response.extensions().get::<Error>().filter(|_| !is_audited);
         // The application's own 401 or 403 is no denial by the policy.
         if error.is_some() || self == Self::Admin {
-            let (code, reason) = (error.map(Error::code), error.map_or("", Error::full_detail));
+            let (code, reason) = (error.map(Error::code), error.map_or_default(Error::full_detail));
             record
                 .audit_outcome(node, Completion { status, code, reason, ..Completion::default() });
         }

@@ -1,6 +1,5 @@
 //! Sends the results of a live query as server-sent events.
 
-use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::panic::AssertUnwindSafe;
 use std::sync::LazyLock;
@@ -80,7 +79,7 @@ pub fn sse(results: impl Stream<Item = Result<impl LiveResult>> + Send + 'static
         (CACHE_CONTROL, HeaderValue::from_static("no-cache")),
         (X_ACCEL_BUFFERING, HeaderValue::from_static("no")),
     ];
-    let body = Body::from_stream(events.flatten().map(Ok::<_, Infallible>));
+    let body = Body::from_stream(events.flatten().map(Ok::<_, !>));
     (headers, Extension(IsStream), body).into_response()
 }
 

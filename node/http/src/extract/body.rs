@@ -161,7 +161,7 @@ pub fn strip_bom(body: &[u8]) -> Result<&[u8], Problem> {
     if body.starts_with(b"\xff\xfe") || body.starts_with(b"\xfe\xff") {
         return Err(invalid_body("body: UTF-16 is not supported. Use UTF-8"));
     }
-    Ok(body.strip_prefix(b"\xef\xbb\xbf").unwrap_or(body))
+    Ok(body.trim_prefix(b"\xef\xbb\xbf"))
 }
 
 /// JSON integer that may also be written as `1.0`. JSON Schema treats both forms as equal, and some

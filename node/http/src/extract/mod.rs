@@ -12,7 +12,6 @@ pub(crate) mod session;
 pub(crate) mod time;
 pub mod write;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -52,9 +51,9 @@ pub struct RequestHead {
 pub(crate) struct EarliestSendTime(pub(crate) Instant);
 
 impl<S: Sync> FromRequestParts<S> for RequestHead {
-    type Rejection = Infallible;
+    type Rejection = !;
 
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, !> {
         let sent = parts.extensions.get().map_or_else(Instant::now, |EarliestSendTime(sent)| *sent);
         Ok(Self {
             uri: std::mem::take(&mut parts.uri),

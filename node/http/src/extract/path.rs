@@ -74,7 +74,7 @@ pub(crate) fn validate_lock_name(field: &str, name: String) -> Result<String, Pr
 /// Returns the encoded path after the `count` segments that selected the route.
 fn skip_segments(uri: &Uri, count: usize) -> &str {
     let path = uri.path();
-    path.match_indices('/').nth(count).map_or("", |(slash, _)| &path[slash + 1..])
+    path.match_indices('/').nth(count).map_or_default(|(slash, _)| &path[slash + 1..])
 }
 
 /// Percent-decodes `encoded`, which must not be empty.

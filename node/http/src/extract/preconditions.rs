@@ -288,7 +288,7 @@ fn skip_separators(text: &[u8]) -> Option<&[u8]> {
 /// Parses the entity tag at the start of `text`. Returns the tag and the remaining input. A comma
 /// inside the quotes is part of the tag (RFC 9110, section 8.8.3).
 fn parse_entity_tag(text: &[u8]) -> Option<(&[u8], &[u8])> {
-    let quoted = text.strip_prefix(b"W/").unwrap_or(text).strip_prefix(b"\"")?;
+    let quoted = text.trim_prefix(b"W/").strip_prefix(b"\"")?;
     let end = quoted.iter().position(|byte| *byte == b'"')?;
     let (inner, remainder) = (&quoted[..end], quoted[end + 1..].trim_ascii_start());
     let is_tag = inner.iter().all(|byte| *byte > b' ' && *byte != 0x7f);

@@ -46,7 +46,7 @@ pub(crate) fn document(
     let mut document: Value = serde_json::from_str(DOCUMENT)?;
     let mut added: Value = serde_json::from_str(application.unwrap_or("{}"))?;
     for part in ["tags", "paths", "components"] {
-        merge(&mut document[part], added.get_mut(part).map(Value::take).unwrap_or_default());
+        merge(&mut document[part], added.get_mut(part).map_or_default(Value::take));
     }
     if !requires_credentials {
         document["components"].as_object_mut().and_then(|it| it.remove("securitySchemes"));

@@ -15,7 +15,7 @@ fn sources(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 's
 
 /// Returns the innermost cause, on one line. Of an S3 error document, returns only the code.
 pub(super) fn cause(error: &object_store::Error) -> String {
-    let cause = sources(error).last().map(ToString::to_string).unwrap_or_default();
+    let cause = sources(error).last().map_or_default(ToString::to_string);
     let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
     let words = code.map_or(cause.as_str(), |(code, _)| code).split_whitespace();
     Vec::from_iter(words).join(" ").trim_end_matches(':').to_owned()

@@ -86,7 +86,7 @@ fn response(request: Request, ranges: Ranges, etag: &str, end: usize) -> Vec<u8>
         (range, Ranges::WrongStatus) => (200, range),
         (range, Ranges::Standard) => (206, range),
     };
-    let content_range = range.as_ref().map_or(String::new(), |range| {
+    let content_range = range.as_ref().map_or_default(|range| {
         format!("content-range: bytes {}-{}/{OBJECT_BYTES}\r\n", range.start, range.end - 1)
     });
     let range = range.unwrap_or(0..OBJECT_BYTES);

@@ -79,6 +79,6 @@ async fn run_cli(cluster: &Cluster, arguments: &str) -> String {
 }
 
 async fn wait_until(description: &str, mut check: impl AsyncFnMut() -> bool) {
-    let check = async || check().await.then_some(()).ok_or("not yet");
+    let check = async || check().await.ok_or("not yet");
     hearthdb_testkit::wait::until(TIMEOUT, description, check).await.unwrap();
 }

@@ -9,7 +9,6 @@
 //! socket is full, so a slow client gets the latest result instead of a backlog. And a stopping node does
 //! not wait for a client that has stopped reading it.
 
-use std::convert::Infallible;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -189,7 +188,7 @@ pub(super) async fn serve(
 async fn handle(
     mut part: Part,
     request: Request<Incoming>,
-) -> Result<Response<TrackedBody<Body>>, Infallible> {
+) -> Result<Response<TrackedBody<Body>>, !> {
     let is_http2 = request.version() == Version::HTTP_2;
     let is_connect = request.method() == Method::CONNECT;
     part.activity.connection.begin_request();

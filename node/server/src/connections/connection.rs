@@ -1,6 +1,5 @@
 //! State shared by the stream, requests and responses of one client connection.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -146,7 +145,7 @@ impl Connection {
     }
 
     /// Routes a request. The returned future handles it.
-    pub(super) fn route(self: &Arc<Self>, mut request: Request) -> RouteFuture<Infallible> {
+    pub(super) fn route(self: &Arc<Self>, mut request: Request) -> RouteFuture<!> {
         request.extensions_mut().insert(Arc::clone(self));
         // A router is always ready.
         self.router.lock().call(request)

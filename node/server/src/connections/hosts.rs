@@ -101,7 +101,7 @@ pub(super) fn check_origin(
 
 /// Returns whether public DNS is unable to resolve `name` to an attacker's server.
 fn is_rebinding_safe(name: &str) -> bool {
-    let in_brackets = name.strip_prefix('[').and_then(|name| name.strip_suffix(']'));
+    let in_brackets = name.strip_circumfix('[', ']');
     !name.contains('.')
         || name.parse::<Ipv4Addr>().is_ok()
         || in_brackets.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
@@ -110,7 +110,7 @@ fn is_rebinding_safe(name: &str) -> bool {
 
 /// Strips the trailing dot: `node.example.` and `node.example` are the same name.
 fn strip_trailing_dot(name: &str) -> &str {
-    name.strip_suffix('.').unwrap_or(name)
+    name.trim_suffix('.')
 }
 
 /// Strips the port, if any, leaving `name`, `1.2.3.4` or `[::1]`.

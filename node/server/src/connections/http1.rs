@@ -1,6 +1,5 @@
 //! HTTP/1: one request at a time on each connection.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -19,7 +18,7 @@ use crate::request::streams::IsStream;
 pub(super) async fn handle(
     connection: Arc<Connection>,
     request: Request<Incoming>,
-) -> Result<Response<GuardedBody<EncodingGuard>>, Infallible> {
+) -> Result<Response<GuardedBody<EncodingGuard>>, !> {
     connection.begin_request();
     let (server, uri) = (&connection.server, request.uri());
     let is_long_poll = (server.service.is_long_poll)(uri);

@@ -305,7 +305,6 @@ fn http1_builder(limits: &RequestLimits) -> Builder {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use axum::body::Body;
     use axum::http::Response;
@@ -316,8 +315,7 @@ mod tests {
     async fn completes_request_received_before_shutdown() {
         let (mut client, server) = tokio::io::duplex(1024);
         client.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-        let service =
-            service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::from("yes"))) });
+        let service = service_fn(|_| async { Ok::<_, !>(Response::new(Body::from("yes"))) });
         let connection = pin!(Builder::new().serve_connection(TokioIo::new(server), service));
         let (_stop, stopped) = watch::channel(true);
         let served = serve_until(connection, |it| it.graceful_shutdown(), stopped, || false);

@@ -13,7 +13,7 @@ use crate::request::problem::Problem;
 impl NodeState {
     /// Returns the names of all members, or only this node's name until the store is open.
     pub fn member_names(&self) -> Vec<String> {
-        let members = self.store.get().map(|store| store.member_names()).unwrap_or_default();
+        let members = self.store.get().map_or_default(|store| store.member_names());
         let mut names: Vec<String> = members.into_iter().map(|(_, name)| name).collect();
         if !names.contains(&self.name) {
             names.push(self.name.clone());

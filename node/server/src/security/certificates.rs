@@ -53,7 +53,7 @@ pub(super) fn verify_path(
         let is_allowed = (trusted.iter().zip(&anchors))
             .any(|(der, anchor)| anchor == path.anchor() && may_issue(der, depth, &usage))
             && path.intermediate_certificates().all(|it| may_issue(&it.der(), 0, &usage));
-        is_allowed.then_some(()).ok_or(webpki::Error::UnknownIssuer)
+        is_allowed.ok_or(webpki::Error::UnknownIssuer)
     };
     let (algorithms, now) = (PROVIDER.signature_verification_algorithms.all, UnixTime::now());
     let (leaf, usage) = (EndEntityCert::try_from(leaf)?, UsageOrAny(usage));

@@ -130,7 +130,7 @@ pub(crate) fn probe<T: DeserializeOwned>(path: &[&str]) -> Shape {
 
 /// Splits the name of a tuple type into those of its parts. Any other type has none.
 fn part_names(tuple: &str) -> impl Iterator<Item = &str> {
-    let parts = tuple.strip_prefix('(').and_then(|rest| rest.strip_suffix(')'));
+    let parts = tuple.strip_circumfix('(', ')');
     let mut depth = 0;
     let is_separator = move |character| {
         depth += i32::from("<([".contains(character)) - i32::from(">)]".contains(character));

@@ -65,8 +65,8 @@ macro_rules! impl_for_integers {
             fn append_text(&self, key: &mut String) {
                 if (0..).contains(self) {
                     // `format!` pads one character at a time.
-                    let mut buffer = itoa::Buffer::new();
-                    let digits = buffer.format(*self);
+                    let mut buffer = core::fmt::NumBuffer::new();
+                    let digits = self.format_into(&mut buffer);
                     key.extend([&ZEROS[digits.len()..$width], digits]);
                 } else {
                     key.extend(["-", &nines_complement(&format!("{:01$}", !self, $width - 1))]);

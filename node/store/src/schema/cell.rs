@@ -18,7 +18,7 @@ pub fn has_type(r#type: ColumnType, json: &str) -> bool {
     let is_digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     match r#type {
         _ if json == "null" => true,
-        ColumnType::Integer => is_digits(json.strip_prefix('-').unwrap_or(json)),
+        ColumnType::Integer => is_digits(json.trim_prefix('-')),
         ColumnType::Unsigned => is_digits(json),
         // PostgreSQL writes the floats that JSON lacks as strings.
         ColumnType::Float => {

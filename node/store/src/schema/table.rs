@@ -152,7 +152,7 @@ impl TableDeclaration {
         let reason = abbreviate(message.rsplit_once(" at line ").map_or(&message, |(it, _)| it));
         let earlier_lines = row.split_inclusive('\n').take(error.line().saturating_sub(1));
         let offset = earlier_lines.map(str::len).sum::<usize>() + error.column();
-        let fields = Fields::parse(row).map(|fields| fields.0).unwrap_or_default();
+        let fields = Fields::parse(row).map_or_default(|fields| fields.0);
         let has_error = |json: &str| {
             let start = json.as_ptr().addr() - row.as_ptr().addr();
             (start..=start + json.len()).contains(&offset)

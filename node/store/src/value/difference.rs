@@ -31,7 +31,7 @@ pub(super) struct StoredField<'a> {
 
 impl<'a> StoredField<'a> {
     pub(super) fn new(parent: Option<&Self>, name: &str, value: &'a RawValue) -> Self {
-        let mut path = parent.map(|parent| parent.path.clone()).unwrap_or_default();
+        let mut path = parent.map_or_default(|parent| parent.path.clone());
         path.push(name.to_owned());
         Self { path, json: value.get() }
     }

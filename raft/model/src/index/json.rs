@@ -49,7 +49,7 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// Decodes a string. Returns `None` for any other value, and for invalid Unicode.
 pub(crate) fn string(json: &[u8]) -> Option<Cow<'_, str>> {
-    let text = str::from_utf8(json).ok()?.strip_prefix('"')?.strip_suffix('"')?;
+    let text = str::from_utf8(json).ok()?.strip_circumfix('"', '"')?;
     if !text.contains('\\') {
         return Some(text.into());
     }

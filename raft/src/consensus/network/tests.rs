@@ -1,5 +1,6 @@
 //! Tests which connections openraft's requests use, and when they are opened.
 
+use std::assert_matches;
 use std::sync::Mutex;
 
 use futures_util::{StreamExt, stream};
@@ -135,7 +136,7 @@ async fn heartbeats_share_one_control_connection() {
     let mut network = factory().new_heartbeat_client(2, &follower.start().await).await;
     for _ in 0..5 {
         let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
-        assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+        assert_matches!(responses.next().await, Some(Ok(Ok(_))));
         assert!(responses.next().await.is_none());
     }
     assert_eq!(follower.channels(), [Channel::Control]);
@@ -153,7 +154,7 @@ async fn does_not_send_unsupported_request_to_older_peer() {
         // Stands in for a request of the next protocol version.
         let encode = |id| frame::encode("request", id, &RequestV1::Status);
         let result = link.call_frame(PROTOCOL_VERSIONS.end() + 1, encode, TIMEOUT).await;
-        assert!(matches!(result, Err(CallError::UnsupportedByPeer(_))), "{result:?}");
+        assert_matches!(result, Err(CallError::UnsupportedByPeer(_)));
         link.call(&RequestV1::Status, TIMEOUT).await.unwrap();
     }
     assert_eq!(follower.channels(), [Channel::Control], "the connection must stay open");
@@ -196,11 +197,11 @@ async fn replication_session_connects_on_first_entry() {
             stream::iter([heartbeat(), entry(), heartbeat(), entry()]).chain(stream::pending());
         let mut responses = session(&mut network, input).await;
         for expected_channels in [&[Channel::Control][..], &[Channel::Control, Channel::Append]] {
-            assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+            assert_matches!(responses.next().await, Some(Ok(Ok(_))));
             assert_eq!(follower.channels(), expected_channels);
         }
         for _ in 0..2 {
-            assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+            assert_matches!(responses.next().await, Some(Ok(Ok(_))));
         }
         assert_eq!(
             follower.channels(),
@@ -222,7 +223,7 @@ async fn empty_sessions_are_rate_limited_and_open_no_connections() {
     let started = Instant::now();
     for _ in 0..SESSIONS {
         let mut responses = session(&mut network, stream::iter([heartbeat()])).await;
-        assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+        assert_matches!(responses.next().await, Some(Ok(Ok(_))));
         assert!(responses.next().await.is_none());
     }
     assert!(started.elapsed() >= EMPTY_SESSION_DURATION_MIN * SESSIONS);
@@ -315,7 +316,7 @@ async fn peer_with_log_regression_is_reported_unreachable() {
     first_response(&mut replication, entry()).await.unwrap().unwrap();
     for network in [&mut heartbeats, &mut replication] {
         let error = first_response(network, after_first_entry()).await.unwrap_err();
-        assert!(matches!(error, RPCError::Unreachable(_)), "{error}");
+        assert_matches!(error, RPCError::Unreachable(_), "{error}");
     }
     // In a later term the conflict is valid, because another leader may have truncated the entry.
     let later = AppendEntriesRequest { vote: Vote::new_committed(3, 1), ..after_first_entry() };

@@ -12,6 +12,7 @@
 //! the following updates to copy again.
 
 use std::io;
+use std::mem::DropGuard;
 use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -89,16 +90,6 @@ struct Shared {
     activity: Arc<Activity>,
     apply_lock: Arc<tokio::sync::Mutex<ApplyLock>>,
     are_checkpoints_suspended: AtomicBool,
-}
-
-/// Postpones the scheduled checkpoints until it is dropped.
-#[must_use]
-pub(crate) struct CheckpointSuspension<'a>(&'a AtomicBool);
-
-impl Drop for CheckpointSuspension<'_> {
-    fn drop(&mut self) {
-        self.0.store(false, Ordering::Relaxed);
-    }
 }
 
 /// The exclusive right to apply entries to the state, to freeze it or to replace it with a checkpoint.
@@ -184,10 +175,12 @@ impl StateHandle {
         Arc::clone(&self.0.apply_lock).lock_owned().await
     }
 
-    /// Starts a suspension. Only one task may use this.
-    pub(crate) fn suspend_checkpoints(&self) -> CheckpointSuspension<'_> {
-        self.0.are_checkpoints_suspended.store(true, Ordering::Relaxed);
-        CheckpointSuspension(&self.0.are_checkpoints_suspended)
+    /// Postpones the scheduled checkpoints until the result is dropped. Only one task may use this.
+    #[must_use]
+    pub(crate) fn suspend_checkpoints(&self) -> impl Sized {
+        let is_suspended = &self.0.are_checkpoints_suspended;
+        is_suspended.store(true, Ordering::Relaxed);
+        DropGuard::new(is_suspended, |it| it.store(false, Ordering::Relaxed))
     }
 
     pub(crate) fn are_checkpoints_suspended(&self) -> bool {

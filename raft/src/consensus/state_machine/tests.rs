@@ -1,3 +1,5 @@
+use std::assert_matches;
+
 use hearthdb_state::command::op::{Attachment, Op, TxnOp};
 use hearthdb_state::types::raft::{Entry, LogId, SnapshotMeta};
 use hearthdb_storage::quarantine::Divergence;
@@ -131,7 +133,7 @@ async fn snapshot_is_last_checkpoint() {
     apply_entries(&mut second, 3..=4).await;
     let checkpoint = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(checkpoint.meta, built);
-    assert!(matches!(checkpoint.snapshot, SnapshotData::Outgoing(_)));
+    assert_matches!(checkpoint.snapshot, SnapshotData::Outgoing(_));
     assert!(second.install_snapshot(&checkpoint.meta, checkpoint.snapshot).await.is_err());
     assert_eq!(second.handle.applied_index(), 4);
 
@@ -139,7 +141,7 @@ async fn snapshot_is_last_checkpoint() {
     second.handle.quarantine().enter(cause);
     let quarantined = second.get_current_snapshot().await.unwrap().unwrap();
     assert_eq!(quarantined.meta, built);
-    assert!(matches!(quarantined.snapshot, SnapshotData::OnDisk));
+    assert_matches!(quarantined.snapshot, SnapshotData::OnDisk);
 }
 
 /// A panic while applying leaves a partially applied entry, which must be neither written to disk

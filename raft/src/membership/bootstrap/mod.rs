@@ -51,7 +51,6 @@
 pub(crate) mod admission;
 pub(crate) mod policy;
 
-use std::convert::Infallible;
 use std::io;
 use std::time::Duration;
 
@@ -403,7 +402,7 @@ impl EmptyNode {
     }
 
     /// Serves bootstrap status requests from any peer.
-    async fn serve_status(&self, listener: &TcpListener) -> Infallible {
+    async fn serve_status(&self, listener: &TcpListener) -> ! {
         let mut connections = BoundedConnections::new(CONNECTIONS_MAX);
         loop {
             tokio::select! {

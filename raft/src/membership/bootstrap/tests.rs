@@ -1,5 +1,6 @@
 //! Tests which nodes may form or join a cluster. Uses real data directories, but no Raft.
 
+use std::assert_matches;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -108,7 +109,7 @@ impl TestNode {
             result = self.bootstrap(list) => result,
             () = member.serve(usize::MAX) => unreachable!(),
         };
-        assert!(matches!(&result, Err(BootstrapError::JoinRejected(_))), "{result:?}");
+        assert_matches!(&result, Err(BootstrapError::JoinRejected(_)));
         assert_eq!(self.open().1, None);
     }
 

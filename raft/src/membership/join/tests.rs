@@ -1,5 +1,7 @@
 //! Tests of member ID reservation and claiming.
 
+use std::assert_matches;
+
 use hearthdb_state::command::level::LEVEL_LATEST;
 
 use super::client::describe_rejection;
@@ -149,7 +151,7 @@ fn joins_as_new_member_if_replaced_member_was_removed() {
     };
     assert_eq!(replacing("n3", "n3"), Ok(Some(3)));
     assert_eq!(replacing("n4", "n4"), Ok(None));
-    assert!(matches!(replacing("n4", "n5"), Err(ChangeError::UnknownMember { .. })));
+    assert_matches!(replacing("n4", "n5"), Err(ChangeError::UnknownMember { .. }));
 }
 
 /// Covers a reservation whose outcome the leader reported as unknown.

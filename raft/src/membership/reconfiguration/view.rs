@@ -24,7 +24,7 @@ impl MembershipManager {
     /// Returns the time since this leader found member `id` unreachable, or zero if it has not.
     pub(in crate::membership) fn unreachable_for(&self, id: u64) -> Duration {
         let since = self.unreachable_since.lock();
-        since.get(&id).map_or(Duration::ZERO, Instant::elapsed)
+        since.get(&id).map_or_default(Instant::elapsed)
     }
 
     /// Records which members are unreachable in `view`, which is `None` if this node does not lead.

@@ -22,8 +22,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 impl RaftStore {
     /// Returns the name and the result of each readiness check. The store is ready if all pass.
     pub async fn ready_checks(&self) -> Vec<(&'static str, Result<(), String>)> {
-        let check_result =
-            |ok: bool, reason: &str| if ok { Ok(()) } else { Err(reason.to_owned()) };
+        let check_result = |ok: bool, reason: &str| ok.ok_or_else(|| reason.to_owned());
         let status = self.status();
         let mut checks = vec![("store", check_result(status.is_running, "Raft has stopped"))];
         if let Some(reason) = status.removal_reason {

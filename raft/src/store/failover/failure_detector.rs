@@ -24,7 +24,6 @@
 //!
 //! **Safety** is provided by Raft. This module only decides when a node campaigns.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -147,7 +146,7 @@ impl FailureDetector {
     }
 
     /// Measures the leader's response times, and tries to replace it while a response is overdue.
-    async fn ping_leader(&self, leader: Leader, member: &Member) -> Infallible {
+    async fn ping_leader(&self, leader: Leader, member: &Member) -> ! {
         let config = self.raft.config();
         // Raft's own timeouts have fired by then.
         let ping_timeout = 3 * Duration::from_millis(config.election_timeout_max);
@@ -178,7 +177,7 @@ impl FailureDetector {
         leader: Leader,
         member: &Member,
         delays: &LeaderDelays,
-    ) -> Infallible {
+    ) -> ! {
         let (mut waited, mut own_stall) = (Duration::ZERO, Duration::ZERO);
         loop {
             let due = Instant::now() + SILENCE_CHECK_INTERVAL;

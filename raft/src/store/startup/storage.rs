@@ -2,6 +2,7 @@
 //! consistent.
 
 use std::io;
+use std::mem::DropGuard;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -29,15 +30,8 @@ pub(super) async fn while_in_place<T>(
     cluster_id: Option<u128>,
     mut step: BoxFuture<'_, Result<T, OpenError>>,
 ) -> Result<T, OpenError> {
-    /// Dropped before an abandoned step, whose destructors wait for its threads.
-    struct StopWaiting<'a>(&'a DataDir);
-    impl Drop for StopWaiting<'_> {
-        fn drop(&mut self) {
-            self.0.stop_waiting();
-        }
-    }
-
-    let unless_completed = StopWaiting(dir);
+    // Dropped before an abandoned step, whose destructors wait for its threads.
+    let unless_completed = DropGuard::new(dir, DataDir::stop_waiting);
     tokio::select! {
         biased;
         result = &mut step => result.inspect(|_| std::mem::forget(unless_completed)),

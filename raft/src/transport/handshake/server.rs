@@ -156,7 +156,7 @@ pub(crate) async fn serve_handshakes(
     listener: &TcpListener,
     local: &LocalIdentity<'_>,
     registry: &PeerRegistry,
-) -> std::convert::Infallible {
+) -> ! {
     serve_handshakes_with(listener, local, registry, |_| std::future::ready(Ok(()))).await
 }
 
@@ -166,7 +166,7 @@ pub(crate) async fn serve_handshakes_with<F: Future<Output = io::Result<()>>>(
     local: &LocalIdentity<'_>,
     registry: &PeerRegistry,
     inspect: impl Fn(InboundConnection) -> F,
-) -> std::convert::Infallible {
+) -> ! {
     let inspect = &inspect;
     let mut handshakes = BoundedConnections::new(UNIDENTIFIED_CONNECTIONS_MAX);
     loop {

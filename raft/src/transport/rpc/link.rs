@@ -397,6 +397,8 @@ impl LiveConnection {
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
 
     /// A leader without a quorum does not respond to writes, but may respond later.
@@ -411,6 +413,6 @@ mod tests {
         pending.record_timeout(Instant::now().checked_sub(READ_TIMEOUT).unwrap());
         assert!(!pending.is_open(), "the next request must use a new connection");
         pending.complete(7).unwrap().send(ResponseV1::TransferLeader).unwrap();
-        assert!(matches!(receiver.await, Ok(ResponseV1::TransferLeader)));
+        assert_matches!(receiver.await, Ok(ResponseV1::TransferLeader));
     }
 }

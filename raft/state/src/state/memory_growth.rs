@@ -102,7 +102,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                     let kept = old(key).filter(|_| value.is_none());
                     let put = Put {
                         value: value.as_deref(),
-                        content_type: kept.map_or("", Record::content_type),
+                        content_type: kept.map_or_default(Record::content_type),
                         is_expiring: match session {
                             Attachment::Unchanged => None,
                             Attachment::Detached => Some(false),

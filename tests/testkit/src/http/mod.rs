@@ -172,7 +172,7 @@ impl Client {
 
     fn request_builder(&self, line: &str) -> http::request::Builder {
         let (method, target) = line.split_once(' ').unwrap_or_default();
-        let url = format!("http://{}/{}", self.address, target.strip_prefix('/').unwrap_or(target));
+        let url = format!("http://{}/{}", self.address, target.trim_prefix('/'));
         let mut request = Request::builder().method(method).uri(url);
         if let Some(token) = &self.token {
             request = request.header("authorization", format!("Bearer {token}"));

@@ -112,7 +112,7 @@ pub fn read_while(
             }
         }
     }
-    Ok(String::from_utf8_lossy(&received).into_owned())
+    Ok(String::from_utf8_lossy_owned(received))
 }
 
 /// Returns the status code of the first response in `response`.

@@ -186,7 +186,7 @@ impl Scope {
 
     /// Returns a range within the scope that is cheap to read.
     pub(super) fn first_key(&self) -> ListOptions {
-        let name = self.names.first().map_or("", String::as_str);
+        let name = self.names.first().map_or_default(String::as_str);
         if self.is_exact { only_key(name) } else { first_keys(name) }
     }
 

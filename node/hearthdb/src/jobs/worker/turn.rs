@@ -3,7 +3,6 @@
 //! One lock covers all queues, so that two bad jobs cannot crash two voters at once. The lock of a node that
 //! dies lasts until its session expires. The next queue then finds that no voter is spare.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use hearthdb_raft::RaftStore;
@@ -29,7 +28,7 @@ pub(super) async fn offer(
     session: &Session,
     keys: QueueKeys<'_>,
     offered: watch::Sender<Option<Turn>>,
-) -> Infallible {
+) -> ! {
     let is_wanted = || {
         let view = raft.unchecked_view();
         view.count_client_keys(&state_range(keys, JobState::Interrupted)) > 0

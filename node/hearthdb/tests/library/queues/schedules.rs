@@ -48,7 +48,7 @@ fn daily(start: SystemTime, hours: u64) -> impl Fn() -> App + Send + Sync + Clon
 }
 
 async fn cursor(cluster: &Cluster) -> Value {
-    cluster.store(0).get(CURSOR).await.unwrap().map(|entry| entry.value).unwrap_or_default()
+    cluster.store(0).get(CURSOR).await.unwrap().map_or_default(|entry| entry.value)
 }
 
 async fn wait_for_new_definition(cluster: &Cluster, before: &Value) {

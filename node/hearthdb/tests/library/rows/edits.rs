@@ -1,5 +1,6 @@
 //! Examples of updates, as the stored, the given and the resulting JSON.
 
+use std::assert_matches;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::Ipv6Addr;
 
@@ -231,6 +232,6 @@ async fn only_a_loss_is_logged() -> Result<()> {
         store.update(Key::new("lossy-team"), change_all).await?;
     }
     let lines = logs::lines_with("lossy-team");
-    assert!(matches!(&lines[..], [line] if line.contains(r#"column="members""#)), "{lines:?}");
+    assert_matches!(&lines[..], [line] if line.contains(r#"column="members""#), "{lines:?}");
     Ok(())
 }

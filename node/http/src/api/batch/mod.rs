@@ -369,6 +369,8 @@ fn parse_precondition(
 
 #[cfg(test)]
 mod tests {
+    use std::assert_matches;
+
     use super::*;
     use crate::problem_details::assert_fails;
 
@@ -393,12 +395,12 @@ mod tests {
             [Some("all#0"), Some("mine"), Some("all#2"), Some("all#3"), Some("all#4"), None]
         );
         let ops: Vec<_> = tasks.iter().filter_map(|task| Some(&task.write.as_ref()?.0)).collect();
-        assert!(matches!(ops[0], Op::Put { only_if, .. } if only_if.is_empty()));
+        assert_matches!(ops[0], Op::Put { only_if, .. } if only_if.is_empty());
         let expected = [Precondition::Revisions(vec![7])];
-        assert!(matches!(ops[1], Op::Put { only_if, .. } if *only_if == expected));
-        assert!(matches!(ops[2], Op::Delete { only_if, .. } if *only_if == [Precondition::Exists]));
-        assert!(matches!(ops[3], Op::Add { only_if, .. } if *only_if == [Precondition::Absent]));
-        assert!(matches!(ops[4], Op::AgeAppend { age: 36, .. }));
+        assert_matches!(ops[1], Op::Put { only_if, .. } if *only_if == expected);
+        assert_matches!(ops[2], Op::Delete { only_if, .. } if *only_if == [Precondition::Exists]);
+        assert_matches!(ops[3], Op::Add { only_if, .. } if *only_if == [Precondition::Absent]);
+        assert_matches!(ops[4], Op::AgeAppend { age: 36, .. });
         assert_eq!(tasks[0].target, tasks[5].target);
     }
 

@@ -26,7 +26,7 @@ pub(super) fn system_report() -> String {
 fn read_truncated(path: &str) -> io::Result<String> {
     let mut bytes = Vec::new();
     File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 /// Returns the capacity, free space and file system of `data_dir`, and lists its files with their

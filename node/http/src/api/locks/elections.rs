@@ -1,7 +1,6 @@
 //! `/v1/elections/{name}`: leader election, implemented as a lock whose holder publishes a value
 //! such as its address.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::Extension;
@@ -191,7 +190,7 @@ pub async fn get(caller: Caller, uri: Uri) -> Result<Response, Problem> {
         _permit: permit,
     };
     let events = stream::unfold(leaders, |mut leaders| async {
-        Some((Ok::<_, Infallible>(leaders.next_event().await?), leaders))
+        Some((Ok::<_, !>(leaders.next_event().await?), leaders))
     });
     Ok((headers, Extension(IsStream), Body::from_stream(events)).into_response())
 }

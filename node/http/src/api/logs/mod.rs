@@ -6,7 +6,6 @@
 mod follow;
 pub(crate) mod rpc;
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -128,10 +127,7 @@ pub async fn logs(
         mode,
     );
     let chunks = stream::unfold(reader, |mut reader| async move {
-        reader
-            .next_chunk()
-            .await
-            .map(|chunk| (Ok::<_, Infallible>(escape_line_separators(chunk)), reader))
+        reader.next_chunk().await.map(|chunk| (Ok::<_, !>(escape_line_separators(chunk)), reader))
     });
     // Browsers and client generators do not know NDJSON.
     let accept = request_headers.get(ACCEPT).and_then(|it| it.to_str().ok());

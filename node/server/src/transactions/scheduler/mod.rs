@@ -215,7 +215,7 @@ impl Scheduler {
     pub async fn handle_member_request(&self, request: &[u8]) -> Result<Bytes, String> {
         turns::handle(request, &self.arbiter, &self.busy_keys).await?;
         let revision = self.node.upgrade().and_then(|node| Some(node.store.get()?.revision()));
-        Ok(revision.map(|revision| revision.to_string().into()).unwrap_or_default())
+        Ok(revision.map_or_default(|revision| revision.to_string().into()))
     }
 
     async fn join(

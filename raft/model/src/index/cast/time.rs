@@ -77,7 +77,7 @@ impl Timestamp {
     }
 
     fn from_array(json: &str) -> Option<Self> {
-        let elements = json.strip_prefix('[')?.strip_suffix(']')?.splitn(10, ',');
+        let elements = json.strip_circumfix('[', ']')?.splitn(10, ',');
         let numbers = elements.map(|element| element.trim_ascii().parse().ok());
         let mut numbers = numbers.collect::<Option<Vec<i32>>>()?;
         // A date, and a date with a time, omit the rest.

@@ -1,3 +1,4 @@
+use std::assert_matches;
 use std::num::NonZeroU64;
 
 use super::*;
@@ -105,7 +106,7 @@ fn limits_transaction_read_size() {
     let big = vec![b'x'; 1 << 20];
     let mut state = state_after([put("k", &big)]);
     let reads = |count| txn(vec![], vec![txn_get("k"); count], vec![]);
-    assert!(matches!(apply(&mut state, 2, reads(4)), Reply::Txn(_)));
+    assert_matches!(apply(&mut state, 2, reads(4)), Reply::Txn(_));
     let reason = TxnError::ResultTooLarge { bytes_max: 4 << 20 };
     let rejected = txn_failed(4, reason);
     assert_eq!(apply(&mut state, 3, reads(5)), rejected);

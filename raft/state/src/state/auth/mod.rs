@@ -108,7 +108,7 @@ impl State {
     /// Checks that the token or user with this ID is valid.
     fn check_token(&self, id: &str) -> Result<(), Rejection> {
         if id.starts_with(USER_MARKER) {
-            return self.policy.accounts.accepts(id).then_some(()).ok_or(Rejection::AccessChanged);
+            return self.policy.accounts.accepts(id).ok_or(Rejection::AccessChanged);
         }
         self.policy.check_token(id, self.clock_ms)
     }
@@ -125,7 +125,7 @@ impl State {
             Submitter::Enqueuer(principal) => {
                 check(principal, &self.without_enqueues(op))?;
                 let may_write = self.policy.allowed(principal, Action::Write, None);
-                may_write.then_some(()).ok_or(Rejection::Forbidden)
+                may_write.ok_or(Rejection::Forbidden)
             }
             Submitter::Checked { name, token_id, restricted } => {
                 token_id.iter().try_for_each(|id| self.check_token(id))?;

@@ -1,5 +1,7 @@
 //! Declaring, building, maintaining and querying secondary indexes.
 
+use std::assert_matches;
+
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
@@ -186,7 +188,7 @@ fn build_fails_until_every_conflict_is_resolved() {
         (r#"cannot add "t/5""#, "t/5"),
     ] {
         let failed = finish(&mut state, UNIQUE).unwrap();
-        assert!(matches!(&failed, IndexState::Failed(it) if it.starts_with(cause)), "{failed:?}");
+        assert_matches!(&failed, IndexState::Failed(it) if it.starts_with(cause));
         apply_next(&mut state, create(UNIQUE));
         assert_eq!(state.index_status(UNIQUE).unwrap().state, failed);
         apply_next(&mut state, Op::delete(key));

@@ -130,7 +130,7 @@ impl Stream {
             let Some(chunk) = self.responses.data().await else {
                 let trailers = self.responses.trailers().await?.unwrap_or_default();
                 let is_ok = trailers.get("grpc-status").is_some_and(|status| status == "0");
-                return if is_ok { Ok(()) } else { Err(status_failure(StatusCode::OK, &trailers)) };
+                return is_ok.ok_or_else(|| status_failure(StatusCode::OK, &trailers));
             };
             self.chunk = chunk?;
         }

@@ -151,6 +151,6 @@ fn version(program: &Path) -> Result<String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.with_context(|| format!("run {}", program.display()))?;
     ensure!(output.status.success(), "{} --version: {}", program.display(), output.status);
-    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    let text = String::from_utf8_lossy_owned(output.stdout);
     Ok(text.lines().next().unwrap_or_default().to_owned())
 }
