@@ -195,7 +195,7 @@ mod tests {
             ("00000000001f-000000ab", "hearth_write=é", UNKNOWN),
         ] {
             let headers = [(HEARTH_POSITION, header), (COOKIE, cookie)];
-            let headers = headers.map(|(name, value)| (name, value.parse().unwrap()));
+            let headers = headers.map(|(name, value)| (name, value.as_bytes().try_into().unwrap()));
             let claimed = claimed_revision(&HeaderMap::from_iter(headers), Some(0xab));
             assert_eq!(claimed, expected, "{header}; {cookie}");
         }

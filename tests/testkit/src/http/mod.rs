@@ -188,8 +188,9 @@ impl Client {
         body: Bytes,
     ) -> Result<Response<Incoming>> {
         let request = self.request_builder(line);
-        let request =
-            headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let request = headers
+            .iter()
+            .fold(request, |request, (name, value)| request.header(*name, value.as_bytes()));
         Ok(self.pool.request(request.body(Full::new(body))?).await?)
     }
 
