@@ -79,7 +79,7 @@ pub(super) async fn revoke(
 ) -> Result<LeaseRevokeResponse, Error> {
     let session = request.id.cast_unsigned();
     let store = call.store().await?;
-    let keys = store.unchecked_view().attached_key_count(session);
+    let keys = store.unchecked_view()?.attached_key_count(session);
     call.pace(Cost(keys)).await?;
     let written = call.write(&Op::end_session(session)).await?;
     match written.reply {

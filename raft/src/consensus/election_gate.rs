@@ -22,7 +22,7 @@ pub(crate) enum ElectionBlocker {
     Removal,
     /// The node's state is corrupt, and another node can lead.
     Quarantine,
-    /// The node has discarded its state and awaits a snapshot.
+    /// The node has discarded its checkpoint and awaits a snapshot.
     DiscardedState,
     /// The node has given up leadership, and must not compete with a slow successor.
     Resignation,

@@ -89,7 +89,7 @@ impl IdempotencyQuota {
             table.key_usage.limit_reached(principal, keys_max).is_some()
                 || table.byte_usage.limit_reached(principal, bytes_max).is_some()
         };
-        if !(may_be_full && state_handle.with_state(is_full)) {
+        if !(may_be_full && state_handle.with_state(is_full) == Some(true)) {
             if usage_reaches(60) && self.should_warn(WarningLevel::High) {
                 tracing::warn!(cached_responses, bytes, bytes_max, "{NEARLY_FULL_WARNING}");
             }
@@ -99,6 +99,7 @@ impl IdempotencyQuota {
         let now_ms = clock.now_ms().unwrap_or(0);
         match state_handle
             .with_state(|state| next_expiry_in_ms(state, &idempotency, now_ms.max(state.clock_ms)))
+            .flatten()
         {
             // Applying the command frees capacity, because it evicts expired responses.
             None | Some(0) => Ok(()),

@@ -10,7 +10,7 @@ use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::command::{Command, DecodedCommand};
 use hearthdb_state::mvcc::values::read_values;
-use hearthdb_state::state::contents::State;
+use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::jobs::Bookkeeping;
 use hearthdb_state::state::{memory, memory_growth};
 use hearthdb_state::types::member::cluster_feature_level;
@@ -197,6 +197,11 @@ impl Proposer {
         }
     }
 
+    /// A leader without a state transfers its leadership, and the caller retries with the next one.
+    fn view(&self) -> Result<View, ProposeError> {
+        self.state.view().ok_or(ProposeError::NotLeader(None))
+    }
+
     /// Rejects a command that some member could not apply, because the entry would halt that member
     /// permanently. Returns the contents of any other.
     fn validate(&self, command: &Command) -> Result<DecodedCommand, ProposeError> {
@@ -239,7 +244,7 @@ impl Proposer {
         if growth_max <= free {
             return Ok(growth_max);
         }
-        let view = self.state.view();
+        let view = self.view()?;
         if is_retry(command, &view) {
             return Ok(0);
         }
@@ -261,7 +266,7 @@ impl Proposer {
         let memory_bytes_max = self.capacity.memory_bytes_max();
         let (used, _) = self.state.memory_usage();
         let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
-        let bytes = bulk_delete::check(&self.state.view(), op, &ranges, spare_bytes)?;
+        let bytes = bulk_delete::check(&*self.view()?, op, &ranges, spare_bytes)?;
         if bytes <= bulk_delete::SMALL_BYTES_MAX {
             return Ok(None);
         }
@@ -292,7 +297,7 @@ impl Proposer {
     ) -> Result<(), ProposeError> {
         // This node is transferring leadership. The caller retries with the next leader.
         if self.stall_detector.is_stalled()
-            || self.state.is_discarded()
+            || !self.state.has_state()
             || self.state.quarantine().cause().is_some()
         {
             return Err(ProposeError::NotLeader(None));
@@ -305,7 +310,7 @@ impl Proposer {
         {
             return Ok(());
         }
-        let view = self.state.view();
+        let view = self.view()?;
         let op = &decoded.op;
         let (growth, writes_value) = match op {
             _ if is_retry(decoded, &view) => (0, false),

@@ -27,7 +27,7 @@ pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
         if range.is_single() {
             CHANGE_BYTES
         } else {
-            let view = state.view();
+            let Some(view) = state.view() else { return CHANGE_BYTES };
             let keys = view.client_keys(range);
             let keys = keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES);
             keys.map(|record| record.key().len().max(CHANGE_BYTES)).sum()
@@ -36,9 +36,11 @@ pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
     match op {
         Op::DeletePrefix { prefix } => range_bytes(&KeyRange::prefix(prefix)),
         Op::Expire { keys_max } => CHANGE_BYTES * *keys_max as usize,
-        Op::EndSession { session, .. } => CHANGE_BYTES * state.view().attached_key_count(*session),
+        Op::EndSession { session, .. } => {
+            CHANGE_BYTES * state.view().map_or(1, |view| view.attached_key_count(*session))
+        }
         Op::ExpireSession { created_revision } => {
-            let view = state.view();
+            let Some(view) = state.view() else { return CHANGE_BYTES };
             let session = view.session_created_at(*created_revision);
             CHANGE_BYTES * session.map_or(0, |id| view.attached_key_count(id))
         }

@@ -103,11 +103,12 @@ impl SurvivingNode {
                 let path = data_dir.display().to_string();
                 return Err(RecoveryError::Quarantined { path, cause });
             }
-            let (mut log, view, has_damaged_files) = storage::open_for_recovery(dir.path()).await?;
-            if view.is_discarded {
+            let Some((mut log, view, has_damaged_files)) =
+                storage::open_for_recovery(dir.path()).await?
+            else {
                 let path = data_dir.display().to_string();
                 return Err(RecoveryError::Discarded { path });
-            }
+            };
 
             let log_state = log.get_log_state().await.map_err(OpenError::Storage)?;
             let committed = log.read_committed().await.map_err(OpenError::Storage)?;

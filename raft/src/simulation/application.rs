@@ -31,7 +31,7 @@ pub(super) async fn run(node: &str, pause_ms_max: u64, store: &RaftStore, world:
     };
     tokio::join!(
         repeat(world, pause_ms_max, async || {
-            let view = store.unchecked_view();
+            let view = store.unchecked_view().ok()?;
             world.check_invariants(move |invariant| invariant.check_view(&view));
             store.write(&random_table_op()).await.ok().map(drop)
         }),

@@ -63,7 +63,7 @@ async fn abandon_wait(store: &RaftStore) -> Option<ClientOp> {
         store.write(&acquire).await.ok()?;
     }
     sleep(Duration::from_millis(random_below(300))).await;
-    let was_granted = store.unchecked_view().holds_lock(LOCK, token) == Some(true);
+    let was_granted = store.unchecked_view().ok()?.holds_lock(LOCK, token) == Some(true);
     let cancel = Op::CancelWait { lock: LOCK.into(), session, revision: token };
     let cancelled = matches!(store.write(&cancel).await.ok()?.reply, Reply::Deleted { .. });
     let view = store.linearizable_view().await.ok()?;

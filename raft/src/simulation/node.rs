@@ -142,7 +142,7 @@ fn configure(name: Name, cluster: &Cluster) -> StoreOptions {
         options.members.auto_promote = false;
         options.data_bytes_max = 1 << 30;
         options.request_timeout = REQUEST_TIMEOUT;
-        // One node discards its state before it loads a snapshot, as a large one does.
+        // One node unloads its state before it loads a snapshot, as a large one does.
         if name == NODES[1] {
             options.second_state_bytes_max = 0;
         }

@@ -254,7 +254,7 @@ impl Run {
 
 fn have_keys_expired(cluster: &Cluster) -> bool {
     let Some(store) = cluster.leader().and_then(|name| cluster.store(name)) else { return false };
-    let (view, world) = (store.unchecked_view(), &cluster.world);
+    let (Ok(view), world) = (store.unchecked_view(), &cluster.world) else { return false };
     view.revision() >= world.acknowledged_revision.get()
         && world.expiring_keys.borrow().iter().rev().all(|key| view.get(key).is_none())
 }

@@ -251,13 +251,17 @@ impl Runner for Script {
                     self.node(arguments.next_pos())?,
                     arguments.next_pos().ok_or("missing key argument")?,
                 );
-                output
-                    .push(self.inspect(node, |store| format_value(&store.unchecked_view(), key))?);
+                output.push(
+                    self.inspect(node, |store| {
+                        format_value(&store.unchecked_view().unwrap(), key)
+                    })?,
+                );
             }
             "check_value" => {
                 let node = self.node(arguments.next_pos())?;
                 let key = arguments.next_pos().ok_or("missing key argument")?;
-                let record = self.inspect(node, |store| store.unchecked_view().pin(key))?;
+                let record =
+                    self.inspect(node, |store| store.unchecked_view().unwrap().pin(key))?;
                 let read = record.ok_or("the key does not exist")?.read_uncached();
                 output.push(read.map_or("damaged", |_| "intact").to_owned());
             }

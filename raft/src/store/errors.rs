@@ -201,12 +201,12 @@ pub enum ReadError {
     /// This node was removed from the cluster.
     #[error("this node is no longer a cluster member ({0}). Send the request to another node")]
     Removed(String),
-    /// This node has discarded its data to make room for a snapshot.
+    /// This node has given up its state to make room for another member's.
     #[error(
-        "this node has discarded its outdated data to make room for a snapshot from the leader. \
-         Retry, or send the request to another node"
+        "this node is replacing its data with another member's. Retry, or send the request to another \
+         node"
     )]
-    AwaitingSnapshot,
+    NoState,
     /// This node did not reach the requested revision in time.
     #[error("this node is at revision {applied} and did not reach revision {requested} in time")]
     RevisionNotReached {

@@ -58,7 +58,7 @@ use crate::membership::bootstrap::policy::assign_ids;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::messages::member_change::{ChangeOutcome, ChangeRequest};
 use crate::messages::member_change_error::ChangeError;
-use crate::store::errors::{OpenError, ReadError};
+use crate::store::errors::OpenError;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::metrics::{RaftGauges, RepairMetrics};
 use crate::store::options::StoreOptions;
@@ -105,11 +105,6 @@ pub struct RaftStore {
     tasks: Vec<JoinHandle<()>>,
     /// Declared last, so that the directory lock is released after everything else is closed.
     data_dir: Arc<DataDir>,
-}
-
-/// Returns `view` unless it is the placeholder of a discarded state.
-fn readable(view: View) -> Result<View, ReadError> {
-    if view.is_discarded { Err(ReadError::AwaitingSnapshot) } else { Ok(view) }
 }
 
 impl Drop for RaftStore {

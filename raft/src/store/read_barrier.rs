@@ -67,16 +67,16 @@ impl ReadBarrier {
     pub(super) async fn view(&self) -> Option<View> {
         let requested_at = BootTime::now();
         let index = self.read_index.request().await?.ok()?;
-        let view = self.state.view_at(index).await;
+        let view = self.state.view_at(index).await?;
         // Only a current view tells an old cluster from old entries that are being replayed. The
         // level never decreases, so one successful check is enough.
-        if !self.state.is_confirmed() && !view.is_discarded && view.feature_level() < LEVEL_OLDEST {
+        if !self.state.is_confirmed() && view.feature_level() < LEVEL_OLDEST {
             // An error means that another read was first.
             self.unsupported_level.set(view.feature_level()).unwrap_or_default();
             return None;
         }
         self.freshness.record_read_index(requested_at);
-        self.state.confirm(&view);
+        self.state.confirm();
         Some(view)
     }
 

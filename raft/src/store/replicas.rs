@@ -5,7 +5,6 @@
 //! all members at once, so that one that is down costs no time. That includes this node: it may have
 //! the value of a record that came from another member's history.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +23,9 @@ use hearthdb_state::value_log::replicas::{ReplicaCall, ReplicaRequestV1};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::consensus::state_machine::StateHandle;
+use crate::consensus::state_machine::replacement::last_copy_error;
+use crate::consensus::state_machine::{StateHandle, no_state};
 use crate::store::leader_router::REPORT_TIMEOUT;
-use crate::store::maintenance::history::GarbageCollector;
 use crate::store::status::RepairReport;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
@@ -75,7 +74,7 @@ async fn fetch(
     request: &ReplicaRequestV1,
 ) -> io::Result<Bytes> {
     let payload = codec::encode("replica request", request)?;
-    let membership = state.with_state(|state| Arc::clone(&state.membership));
+    let membership = state.membership();
     let ask = async |id: u64, member: &Member| {
         let response = if id == peers.node_id {
             respond(state, reads, &payload).await?
@@ -176,7 +175,7 @@ pub(super) async fn check_values_exist(
         let is_readable =
             move |key: &Key| view.pin(key).is_some_and(|it| it.read_uncached().is_ok());
         if let Some(key) = blocking(move || keys.into_iter().find(is_readable)).await? {
-            return Err(last_copy_error(name, &key));
+            return Err(last_copy_error(name, &key.to_string_lossy()));
         }
     }
 }
@@ -199,15 +198,6 @@ fn next_stored_records(state: &State, range: &KeyRange, records_max: usize) -> V
         }
     }
     records
-}
-
-/// Returns the reason why this node keeps its state, although `holder` offers a newer one.
-pub(super) fn last_copy_error(holder: &str, key: &Key) -> io::Error {
-    io::Error::other(format!(
-        "{holder} lacks the value of {:?}, of which this node may have the last copy. If that is \
-         not repaired within a minute, read the key and write it again",
-        key.to_string_lossy()
-    ))
 }
 
 /// Returns a member's report, or `None` if it is unreachable or slow.
@@ -246,76 +236,20 @@ pub(super) async fn respond(
     request: &[u8],
 ) -> Result<Bytes, String> {
     let request = codec::decode("replica request", request).map_err(|error| error.to_string())?;
-    let view = state.with_state(State::clone);
+    // This node's files may have a copy, so it must not deny that.
+    let view = state.with_state(State::clone).ok_or_else(|| no_state().to_string())?;
     let is_trusted = state.quarantine().cause().is_none();
     let read = reads.run(move || {
         // Only a value can be verified by the caller.
         let is_verifiable = matches!(request, ReplicaRequestV1::Value { .. });
-        let response = if !view.is_discarded && (is_trusted || is_verifiable) {
-            replica::respond(&view, &request)?
-        } else {
-            None
-        };
+        let response =
+            if is_trusted || is_verifiable { replica::respond(&view, &request)? } else { None };
         Ok(codec::encode("replica response", &response)?.into())
     });
     // A disk that hangs must not block the channel.
     let read = tokio::time::timeout(TIMEOUT, read).await;
     let read = read.unwrap_or_else(|elapsed| Err(elapsed.into()));
     read.map_err(|error| error.to_string())
-}
-
-/// Discards this node's state if it cannot apply an entry that a majority has applied, because
-/// no member has the deciding value any more. The leader then sends a snapshot. See
-/// `hearthdb_storage::checkpoint::discard` for why this is safe.
-pub(super) async fn replace_blocked_state(collector: Arc<GarbageCollector>, peers: Arc<Peers>) {
-    loop {
-        tokio::time::sleep(TIMEOUT).await;
-        let Some(index) = collector.state.blocked_index() else {
-            continue;
-        };
-        let discard = async {
-            check_redundant(&collector.state, &peers, index).await?;
-            if collector.state.blocked_index() == Some(index) {
-                let it = Arc::clone(&collector);
-                blocking(move || it.state.discard(&it.checkpoints, &it.watches)).await??;
-                tracing::warn!(index, "discarded a state that cannot advance; awaiting a snapshot");
-            }
-            io::Result::Ok(())
-        };
-        if let Err(error) = discard.await {
-            tracing::warn!(%error, "failed to discard the state; will retry");
-        }
-    }
-}
-
-/// Verifies that a quorum without this node has applied the entry `index`, and that none of its members
-/// lacks a value that this node has.
-pub(super) async fn check_redundant(
-    state: &StateHandle,
-    peers: &Peers,
-    index: u64,
-) -> io::Result<()> {
-    let membership = state.with_state(|it| Arc::clone(&it.membership));
-    let mut applied_by = BTreeSet::new();
-    for (id, member) in membership.nodes().filter(|(id, _)| **id != peers.node_id) {
-        let link = peers.link(Channel::Control, *id, &member.peer);
-        if let Ok(ResponseV1::Capacity(report)) = link.call(&RequestV1::Capacity, TIMEOUT).await
-            && report.can_lead
-            && report.applied_index >= index
-        {
-            applied_by.insert(*id);
-        }
-    }
-    // A node without a state accepts no entries, so a quorum must remain without it.
-    let has_quorum = |voters: &BTreeSet<u64>| 2 * (voters & &applied_by).len() > voters.len();
-    if !membership.membership().get_joint_config().iter().all(has_quorum) {
-        let reason = format!("no quorum without this node has applied the entry {index}");
-        return Err(io::Error::other(reason));
-    }
-    for (id, member) in membership.nodes().filter(|(id, _)| applied_by.contains(id)) {
-        check_values_exist(state.with_state(State::clone), peers, *id, member).await?;
-    }
-    Ok(())
 }
 
 #[cfg(test)]

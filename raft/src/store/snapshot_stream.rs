@@ -12,7 +12,7 @@ use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::types::id_codec::VoteV1;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::incoming::{
-    FileMismatch, IncomingSnapshot, PendingSync, ReceivedSnapshot,
+    FileMismatch, IncomingSnapshot, PendingSync, StagedCheckpoint,
 };
 use tokio::sync::mpsc;
 
@@ -53,7 +53,7 @@ pub(super) async fn receive_checkpoint<T: Send + 'static>(
     connection: &mut Connection,
     vote: VoteV1,
     checkpoints: &Arc<Checkpoints>,
-    finish: impl FnOnce(ReceivedSnapshot) -> io::Result<T> + Send + 'static,
+    finish: impl FnOnce(StagedCheckpoint) -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let receive = async {
         // The manifest repeats everything in `SnapshotBegin` that matters here.
@@ -68,7 +68,7 @@ pub(super) async fn receive_checkpoint<T: Send + 'static>(
             let never = pin!(std::future::pending());
             let incoming = receive_chunks(reader, incoming, never, |_| {}).await?;
             let receiver = Arc::clone(checkpoints);
-            blocking(move || finish(receiver.load_received(incoming)?)).await?
+            blocking(move || finish(receiver.stage(incoming)?)).await?
         })
         .await
     };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_state::types::member::Member;
+use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::space::{BALLAST_BYTES, DiskMonitor};
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
@@ -170,6 +171,7 @@ pub(super) struct StatusReporter {
     pub(super) state: StateHandle,
     pub(super) disk: Arc<DiskMonitor>,
     pub(super) log: LogStore,
+    pub(super) checkpoints: Arc<Checkpoints>,
     pub(super) stall: StallDetector,
     pub(super) data_bytes_max: u64,
     pub(super) memory_bytes_max: u64,
@@ -182,7 +184,7 @@ pub(super) struct StatusReporter {
 impl StatusReporter {
     pub(super) fn application(&self) -> Option<ApplicationV1> {
         let Application { name, version, .. } = self.application.clone()?;
-        let recorded = self.state.with_state(|state| state.application().map(str::to_owned));
+        let recorded = self.state.with_state(|state| state.application().map(str::to_owned))?;
         Some(ApplicationV1 { name, version, recorded })
     }
 
@@ -204,7 +206,7 @@ impl StatusReporter {
             applied_index: self.state.applied_index(),
             can_lead: !self.stall.is_stalled()
                 && self.log.lost_entries().is_none()
-                && !self.state.is_discarded()
+                && self.state.has_state()
                 && self.state.quarantine().cause().is_none(),
             needs_snapshot_after: self.needs_snapshot().then(last_log_index),
         }
@@ -213,7 +215,7 @@ impl StatusReporter {
     /// Returns whether the log cannot bring this node up to date. On a full disk, it would never
     /// reach the deletes that free space.
     pub(super) fn needs_snapshot(&self) -> bool {
-        self.state.is_discarded()
+        self.checkpoints.last_position().is_discarded
             || self.stall.stalled_for().is_some() && self.disk.free_bytes() < BALLAST_BYTES
     }
 
@@ -224,18 +226,29 @@ impl StatusReporter {
             Some(_) => "quarantined".to_owned(),
             None => format!("{:?}", metrics.state).to_lowercase(),
         };
-        self.state.with_state(|state| StatusV1 {
+        let summary = self.state.with_state(|state| {
+            (
+                state.applied_index(),
+                state.revision(),
+                state.key_count(),
+                state.data_bytes,
+                state.hash,
+            )
+        });
+        let (applied_index, revision, keys, data_bytes, state_hash) =
+            summary.unwrap_or((self.state.applied_index(), 0, 0, 0, 0));
+        StatusV1 {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             http: self.http_advertise.clone(),
             state: node_state,
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index: state.applied_index(),
-            revision: state.revision(),
-            keys: state.key_count(),
-            data_bytes: state.data_bytes,
+            applied_index,
+            revision,
+            keys,
+            data_bytes,
             disk_free_bytes: self.disk.free_bytes(),
-            state_hash: state.hash,
-        })
+            state_hash,
+        }
     }
 }

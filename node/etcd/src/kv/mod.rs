@@ -154,7 +154,7 @@ fn authorize_txn(call: &Call, store: &RaftStore, txn: &Txn) -> Result<(), Proble
 async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
     let mut cost = summary.accesses / 2;
     if !summary.scans.is_empty() {
-        let view = call.store().await?.unchecked_view();
+        let view = call.store().await?.unchecked_view()?;
         let keys = summary.scans.iter().flat_map(|range| view.client_keys(range));
         cost += keys.take(COST_PROBE_KEYS_MAX).count();
     }
@@ -163,7 +163,7 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
 
 /// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
 fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usize {
-    let view = store.unchecked_view();
+    let Ok(view) = store.unchecked_view() else { return bytes_max };
     let pairs =
         summary.returned.iter().flat_map(|(range, limit)| view.client_keys(range).take(*limit));
     let mut sizes = pairs.map(|it| ENTRY_OVERHEAD_BYTES + it.key().len() + it.value_bytes());

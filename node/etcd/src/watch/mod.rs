@@ -348,7 +348,7 @@ impl WatchStream {
             }
             Delivery::Ended(WatchOutcome::Overflow) => {
                 self.call.node.streams.record_overflow();
-                let view = self.call.store().await?.unchecked_view();
+                let view = self.call.store().await?.unchecked_view()?;
                 self.cancel_as_compacted(id, view.compacted_revision());
             }
             Delivery::Ended(WatchOutcome::Stale)

@@ -439,8 +439,8 @@ async fn follower_without_room_for_two_copies_catches_up_despite_crash() {
     cluster.spawn(follower).unwrap();
     wait_until("reads are refused", async || {
         let read = clients[follower].get_key_local("k0").await;
-        read.map(|_| panic!("the placeholder was read"))
-            .is_err_and(|error| error.to_string().contains("discarded"))
+        read.map(|_| panic!("a node without a state was read"))
+            .is_err_and(|error| error.to_string().contains("is replacing its data"))
     })
     .await;
 

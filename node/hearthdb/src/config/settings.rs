@@ -417,7 +417,7 @@ keys! {
         /// most storage.data_bytes_max]
         #[arg(value_name = "SIZE", value_parser = parse_size)]
         pub storage_memory_bytes_max: Option<ByteSize>,
-        /// A node whose data takes more memory discards it before it loads a snapshot [default: an
+        /// A node whose data takes more memory unloads it before it loads a snapshot [default: an
         /// eighth of storage.memory_bytes_max]
         #[arg(hide = true, value_name = "SIZE", value_parser = parse_size)]
         pub storage_second_state_bytes_max: Option<ByteSize>,

@@ -22,7 +22,7 @@ const RANK_DELAY: Duration = Duration::from_secs(2);
 /// Waits until `lock` is free, and the nodes that are ahead of this one have not taken it.
 pub(super) async fn wait_for_turn(host: &JobHost, lock: &str) -> anyhow::Result<()> {
     let JobHost { node, raft, .. } = host;
-    let has_holder = || raft.unchecked_view().job_holding(lock).is_some();
+    let has_holder = || raft.unchecked_view().is_ok_and(|view| view.job_holding(lock).is_some());
     loop {
         node.hosted.health.wait_for(ApplicationState::Running).await;
         wait_until(raft, lock, || !has_holder()).await?;

@@ -83,8 +83,9 @@ impl Builds {
                 }
                 let failure = self.indexes.iter().find_map(|index| index.failure.clone());
                 *self.node.hosted.indexes.failure.lock() = failure;
-                let view = store.unchecked_view();
-                if self.indexes.iter().all(|index| index.lets_node_start(&view)) {
+                if let Ok(view) = store.unchecked_view()
+                    && self.indexes.iter().all(|index| index.lets_node_start(&view))
+                {
                     return;
                 }
             }
@@ -183,7 +184,7 @@ impl Build {
         if self.next_check != Check::Cast {
             return Ok(());
         }
-        let mut exists = self.status(&store.unchecked_view()).is_some();
+        let mut exists = store.unchecked_view().is_ok_and(|view| self.status(&view).is_some());
         if !exists {
             // The local state of a node may be older than that of its cluster. An outage is logged
             // elsewhere.
@@ -203,7 +204,7 @@ impl Build {
 
     /// Takes the next step towards a ready index, and logs the progress.
     async fn advance(&mut self, node: &Arc<NodeState>, rows: &Store, store: &RaftStore) {
-        let status = self.status(&store.unchecked_view());
+        let Ok(status) = store.unchecked_view().map(|view| self.status(&view)) else { return };
         let started = Instant::now();
         let result = match status {
             Some(status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. }) => {

@@ -119,8 +119,8 @@ impl Release {
     pub(super) async fn record_without_tables(guard: ReleaseGuard) {
         wait_until_ready(&guard.node, &["disk"]).await;
         let has_list = guard.node.upgrade().is_some_and(|node| {
-            let store = node.store.get();
-            store.is_some_and(|store| store.unchecked_view().get(RELEASES.as_str()).is_some())
+            let view = node.store.get().and_then(|store| store.unchecked_view().ok());
+            view.is_some_and(|view| view.get(RELEASES.as_str()).is_some())
         });
         if has_list {
             let record = ReleaseRecord::unchecked(guard.version);

@@ -188,7 +188,7 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     if !store.policy().allowed(&*caller.check()?, Action::Read, Some(&KeyRange::all())) {
         // The page may have to skip the sessions of all other principals.
         let cost = Cost(
-            usize::try_from(store.unchecked_view().session_count() / SESSIONS_PER_COST)
+            usize::try_from(store.unchecked_view()?.session_count() / SESSIONS_PER_COST)
                 .unwrap_or(usize::MAX),
         );
         caller.pace(cost).await?;
@@ -281,7 +281,7 @@ pub(crate) async fn end(caller: Caller, head: RequestHead) -> Result<Response, P
     reject_query(&head.uri)?;
     let id = path_session_id(&head.uri)?;
     let store = caller.store().await?;
-    let keys = store.unchecked_view().attached_key_count(id);
+    let keys = store.unchecked_view()?.attached_key_count(id);
     caller.pace(Cost(keys)).await?;
     let op = Op::end_session(id);
     let (written, headers) = WriteOptions::new(&head)?.write(&caller, &op).await?;

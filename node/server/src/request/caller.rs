@@ -295,7 +295,7 @@ impl Caller {
     /// Returns a local view, at `revision` or later, in which the request is allowed.
     pub async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;
-        let view = store.view_at_least(store.unchecked_view(), revision).await?;
+        let view = store.view_at_least(store.unchecked_view()?, revision).await?;
         self.check().map(|_| view)
     }
 
@@ -406,7 +406,8 @@ impl Caller {
 fn scan_cost(store: &RaftStore, request: &RangeRequest) -> Cost {
     let saturate = |number| usize::try_from(number).unwrap_or(usize::MAX);
     let range_cost = || {
-        saturate(store.unchecked_view().count_client_keys(&request.range)) / COUNTED_KEYS_PER_COST
+        saturate(store.unchecked_view().map_or(0, |view| view.count_client_keys(&request.range)))
+            / COUNTED_KEYS_PER_COST
     };
     let mut cost = 0;
     if let Some(past) = request.revision {

@@ -69,7 +69,7 @@ impl DeclaredIndexes {
                 && !store.is_index_ready(definition.name())
                 && !index.violating_rows.iter().any(|row| row == key)
             {
-                let view = store.unchecked_view();
+                let view = store.unchecked_view()?;
                 if !is_ready(&view, definition) {
                     return Err(Problem::index_unavailable(&view, definition.name()));
                 }

@@ -50,7 +50,7 @@ pub fn setup_check(node: &NodeState) -> Option<Check> {
         _ if !node.hosted.is_setting_up.load(Ordering::Relaxed) => return None,
         _ => {
             let store = node.store.get();
-            let index = store.and_then(|it| node.hosted.indexes.unready_reason(&it.unchecked_view()));
+            let index = store.and_then(|it| node.hosted.indexes.unready_reason(&*it.unchecked_view().ok()?));
             let reason = index.or_else(|| node.hosted.table_scans.unready_reason());
             let reason = reason.or_else(|| node.hosted.search_indexes.unready_reason());
             reason.unwrap_or_else(|| "the application's setup has not finished".to_owned())

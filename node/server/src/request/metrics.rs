@@ -103,7 +103,9 @@ impl HttpMetrics {
 
     /// Updates the gauges that are sampled instead of being maintained per request.
     pub(crate) fn update_gauges(&self, store: &AdmissionGate) {
-        self.indexes.update(&store.unchecked_view());
+        if let Ok(view) = store.unchecked_view() {
+            self.indexes.update(&view);
+        }
         self.queued_requests.set(i64::try_from(store.queue_len()).unwrap_or(i64::MAX));
         self.buffer_bytes.set(i64::try_from(store.buffers.reserved_bytes()).unwrap_or(i64::MAX));
     }

@@ -203,8 +203,8 @@ impl NodeState {
     }
 
     fn update_token_expiry(&self, store: &AdmissionGate) {
-        let (view, file, now) =
-            (store.unchecked_view(), self.access.file.load(), SystemTime::now());
+        let Ok(view) = store.unchecked_view() else { return };
+        let (file, now) = (self.access.file.load(), SystemTime::now());
         let replicated = view.tokens().filter_map(|token| {
             let left_ms = token.expires_at_ms?.checked_sub(store.clock_ms(&view))?;
             Some((now + Duration::from_millis(left_ms), token.name))

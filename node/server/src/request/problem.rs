@@ -301,9 +301,7 @@ impl From<ReadError> for Problem {
     fn from(error: ReadError) -> Self {
         let code = match &error {
             ReadError::NoLeader { .. } | ReadError::Removed(_) => Code::NoLeader,
-            ReadError::RevisionNotReached { .. } | ReadError::AwaitingSnapshot => {
-                Code::RevisionNotReached
-            }
+            ReadError::RevisionNotReached { .. } | ReadError::NoState => Code::RevisionNotReached,
             ReadError::Quarantined(_) => Code::StateDamaged,
             ReadError::Compacted { .. } => Code::Compacted,
             ReadError::FutureRevision { .. } => Code::FutureRevision,

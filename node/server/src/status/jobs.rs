@@ -140,7 +140,7 @@ impl Jobs {
 
     /// Returns the singletons that this node declares or another one runs.
     pub fn singletons(&self, store: &RaftStore) -> Vec<SingletonStatus> {
-        let view = store.unchecked_view();
+        let Ok(view) = store.unchecked_view() else { return Vec::new() };
         let prefix = view.application().map(|name| format!("{name}/"));
         let held = prefix.iter().flat_map(|prefix| held_locks(&view, prefix));
         let declared = self.declared().into_iter().flat_map(|own| &own.singleton_locks);
@@ -151,7 +151,7 @@ impl Jobs {
 
     /// Returns the queues that have a worker or jobs.
     pub fn queues(&self, store: &RaftStore) -> Vec<QueueStatus> {
-        let view = store.unchecked_view();
+        let Ok(view) = store.unchecked_view() else { return Vec::new() };
         let locks = self.declared_locks().chain(held_locks(&view, QUEUE_PREFIX));
         let mut names = BTreeSet::from_iter(locks.filter_map(|it| it.strip_prefix(QUEUE_PREFIX)));
         let mut rest = KeyRange::prefix(QUEUE_PREFIX);
@@ -204,7 +204,7 @@ fn replace_series<'a>(
 
 /// Reads the cluster clock, from which a client computes the due time of a job.
 pub fn cluster_clock(store: &RaftStore) -> ClusterClock {
-    ClusterClock { clock_ms: store.now_ms(), level: store.unchecked_view().feature_level() }
+    ClusterClock { clock_ms: store.now_ms(), level: store.feature_level() }
 }
 
 /// Returns this machine's wall clock, in milliseconds since the Unix epoch.

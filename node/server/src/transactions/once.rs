@@ -87,7 +87,7 @@ pub(super) async fn add_record<'a>(
     let (store, window) = (caller.store().await?, caller.node.timeouts.once_window);
     let bytes_max = store.idempotency_bytes_max();
     let bytes = (key.len() + value.len()) as u64;
-    let Some(permit) = in_flight.admit(&store.unchecked_view(), &key, bytes, bytes_max) else {
+    let Some(permit) = in_flight.admit(&*store.unchecked_view()?, &key, bytes, bytes_max) else {
         let detail = format!(
             "Idempotency-Key: this user's share of idempotency.bytes_max ({bytes_max} bytes) is used \
              up. Retry when its results expire, within {window:?}, or raise that limit on every node"

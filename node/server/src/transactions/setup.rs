@@ -60,8 +60,11 @@ pub(super) fn needs_indexes(node: &NodeState, view: &State) -> bool {
 
 /// During the setup, waits until the declared indexes are ready, as after a drop.
 pub(super) async fn wait_for_indexes(node: &NodeState) {
-    let must_wait =
-        || node.store.get().is_some_and(|store| needs_indexes(node, &store.unchecked_view()));
+    let must_wait = || {
+        node.store.get().is_some_and(|store| {
+            store.unchecked_view().map_or(is_setting_up(node), |view| needs_indexes(node, &view))
+        })
+    };
     if must_wait() {
         tracing::warn!("the setup waits for its indexes. See hearth index list");
     }

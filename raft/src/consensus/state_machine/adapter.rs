@@ -51,8 +51,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = CheckpointBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let state = self.handle.lock()?;
-        Ok((state.last_applied, (*state.membership).clone()))
+        let slot = self.handle.lock()?;
+        let (last_applied, membership) = slot.position();
+        Ok((last_applied, (**membership).clone()))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
@@ -85,13 +86,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     /// Freezes the state for the next checkpoint.
     async fn get_snapshot_builder(&mut self) -> CheckpointBuilder {
-        let mut guard = self.handle.lock_apply().await;
-        guard.frozen_index = self.handle.applied_index();
+        let _guard = self.handle.lock_apply().await;
         CheckpointBuilder {
             checkpoints: Arc::clone(&self.checkpoints),
             state: self.handle.clone(),
             watches: Arc::clone(&self.watches),
-            frozen: Some(self.handle.freeze()),
+            frozen: self.handle.freeze().transpose(),
         }
     }
 
@@ -122,7 +122,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             // openraft's storage tests pass a snapshot directly between two state machines.
             #[cfg(test)]
             SnapshotData::Outgoing(pinned) => {
-                Box::new(super::storage_tests::transfer(pinned, &self.checkpoints)?)
+                let staged = super::storage_tests::stage(pinned, &self.checkpoints)?;
+                Box::new(self.checkpoints.load_received(staged)?)
             }
             _ => {
                 let reason = "only a snapshot received from a peer can be installed";
@@ -140,7 +141,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let _guard = self.handle.lock_apply().await;
         let checkpoints = Arc::clone(&self.checkpoints);
         blocking(move || checkpoints.install(*received)).await??;
-        self.handle.replace(&self.watches, |_| State::from_checkpointed(&view))?;
+        self.handle.replace(&self.watches, State::from_checkpointed(&view))?;
         self.handle.with_state(|state| self.metrics.observe(state));
         self.metrics.snapshot_installs.inc();
         Ok(())
@@ -153,7 +154,7 @@ pub struct CheckpointBuilder {
     checkpoints: Arc<Checkpoints>,
     state: StateHandle,
     watches: Arc<Watches>,
-    /// `None` once writing has started.
+    /// `None` once writing has started, or if the node has no state.
     frozen: Option<io::Result<FrozenState>>,
 }
 
@@ -161,18 +162,18 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
     type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let frozen = self
-            .frozen
-            .take()
-            .ok_or_else(|| io::Error::other("this checkpoint has already been written"))??;
-        let position = self.checkpoints.write(frozen).await?;
+        let position = match self.frozen.take() {
+            Some(frozen) => self.checkpoints.write(frozen?).await?,
+            None => self.checkpoints.last_position(),
+        };
         // On a full disk, the checkpoint has left out the segments that hold only garbage.
-        if (self.state).with_state(|state| state.history.log.has_obsolete_segments()) {
+        if (self.state).with_state(|state| state.history.log.has_obsolete_segments()) == Some(true)
+        {
             let wakeups = self.state.update_local_state(|state| {
                 state.history.log.remove_obsolete_segments();
                 self.watches.restart(state)
             });
-            wakeups.wake();
+            wakeups.unwrap_or_default().wake();
         }
         Ok(Snapshot { meta: position.meta(), snapshot: SnapshotData::OnDisk })
     }

@@ -10,6 +10,9 @@
 //! first read after an idle period creates its own view, under the lock that is held while a batch
 //! is applied. Periodic tasks, such as the TTL timer, must not take views, because each view forces
 //! the following updates to copy again.
+//!
+//! **No state.** A node can be [without a state](Slot). Every method that reads one then returns `None`,
+//! and the counters keep their last values, except for the applied index and the feature level.
 
 use std::io;
 use std::mem::DropGuard;
@@ -28,6 +31,8 @@ use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::Indexes;
 use hearthdb_state::state::policy::Policy;
 use hearthdb_state::state::record::PinnedRecord;
+use hearthdb_state::types::member::cluster_feature_level;
+use hearthdb_state::types::raft::{SnapshotMeta, StoredMembership};
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::hash_check::HashChecks;
@@ -35,6 +40,8 @@ use hearthdb_storage::held_views::HeldViews;
 use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
+
+use crate::consensus::state_machine::slot::{Absent, Slot};
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -46,7 +53,7 @@ pub(crate) struct StateHandle(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     /// Locked while a batch is applied or a view is created.
-    state: Mutex<State>,
+    slot: Mutex<Slot>,
     /// The latest view, or `None` if entries were applied after it was published.
     view: ArcSwapOption<State>,
     /// Whether a reader has taken a view since the last one was published, or is waiting for the
@@ -75,57 +82,41 @@ struct Shared {
     cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
     next_expiry_ms: AtomicU64,
-    is_discarded: AtomicBool,
+    has_state: AtomicBool,
+    /// See [`StateHandle::frozen_index`].
+    frozen_index: AtomicU64,
     /// See [`StateHandle::blocked_index`].
     blocked_index: AtomicU64,
     raft_started: AtomicBool,
     /// Whether applying an entry failed, which may have left it partially applied. Read it
-    /// only while `state` is locked.
+    /// only while `slot` is locked.
     has_failed: AtomicBool,
     hash_checks: HashChecks,
     held_views: HeldViews,
-    /// The [`State::lineage`] of the state that was last discarded.
-    discarded: Mutex<Weak<()>>,
+    /// The [`State::lineage`] of the state that was last unloaded.
+    unloaded: Mutex<Weak<()>>,
     quarantine: Quarantine,
     activity: Arc<Activity>,
-    apply_lock: Arc<tokio::sync::Mutex<ApplyLock>>,
+    apply_lock: Arc<tokio::sync::Mutex<()>>,
     are_checkpoints_suspended: AtomicBool,
 }
 
-/// The exclusive right to apply entries to the state, to freeze it or to replace it with a checkpoint.
-/// Unlike the lock of the state, it is held during I/O.
-#[derive(Default)]
-pub(crate) struct ApplyLock {
-    /// The log index at which the state was last frozen for a checkpoint.
-    pub(crate) frozen_index: u64,
-}
-
-/// The locked state. A panic marks it as failed, because the mutex has no poisoning.
+/// The locked slot. A panic marks it as failed, because the mutex has no poisoning.
 pub(super) struct StateGuard<'a> {
-    guard: MutexGuard<'a, State>,
+    guard: MutexGuard<'a, Slot>,
     has_failed: &'a AtomicBool,
 }
 
-impl StateGuard<'_> {
-    /// Calls `update`, and marks the state as failed if it fails, because it may be partly changed.
-    pub(super) fn try_update<T>(
-        &mut self,
-        update: impl FnOnce(&mut State) -> io::Result<T>,
-    ) -> io::Result<T> {
-        update(&mut self.guard).inspect_err(|_| self.has_failed.store(true, Ordering::Relaxed))
-    }
-}
-
 impl Deref for StateGuard<'_> {
-    type Target = State;
+    type Target = Slot;
 
-    fn deref(&self) -> &State {
+    fn deref(&self) -> &Slot {
         &self.guard
     }
 }
 
 impl DerefMut for StateGuard<'_> {
-    fn deref_mut(&mut self) -> &mut State {
+    fn deref_mut(&mut self) -> &mut Slot {
         &mut self.guard
     }
 }
@@ -141,12 +132,20 @@ impl Drop for StateGuard<'_> {
 impl StateHandle {
     pub(crate) fn new(view: View) -> Self {
         let handle = Self(Arc::new(Shared {
-            state: Mutex::new(State::from_checkpointed(&view)),
+            slot: Mutex::new(Slot::Loaded(Box::new(State::from_checkpointed(&view)))),
             applied_index: watch::Sender::new(view.applied_index()),
             ..Shared::default()
         }));
         handle.store_counters(&view);
         handle.0.view.store(Some(view));
+        handle
+    }
+
+    /// Creates the handle of a node that has discarded the checkpoint `meta`.
+    pub(crate) fn without_state(meta: SnapshotMeta) -> Self {
+        let slot = Mutex::new(Slot::Absent(Absent::after(meta)));
+        let handle = Self(Arc::new(Shared { slot, ..Shared::default() }));
+        handle.publish_slot(&handle.lock_unchecked());
         handle
     }
 
@@ -170,8 +169,9 @@ impl StateHandle {
         &self.0.activity
     }
 
-    /// Waits for the [`ApplyLock`].
-    pub(crate) async fn lock_apply(&self) -> OwnedMutexGuard<ApplyLock> {
+    /// Waits for the exclusive right to apply entries to the state, to freeze it or to replace it. Unlike
+    /// the lock of the state, it is held during I/O.
+    pub(crate) async fn lock_apply(&self) -> OwnedMutexGuard<()> {
         Arc::clone(&self.0.apply_lock).lock_owned().await
     }
 
@@ -221,15 +221,15 @@ impl StateHandle {
         self.0.policy_changes.subscribe()
     }
 
-    /// Records that a linearizable read has returned `view`.
-    pub(crate) fn confirm(&self, view: &State) {
-        if !view.is_discarded && !self.is_confirmed() {
+    /// Records that a linearizable read has returned a view.
+    pub(crate) fn confirm(&self) {
+        if !self.is_confirmed() {
             self.0.is_confirmed.store(true, Ordering::SeqCst);
         }
     }
 
     pub(crate) fn is_confirmed(&self) -> bool {
-        self.0.is_confirmed.load(Ordering::SeqCst) && !self.is_discarded()
+        self.0.is_confirmed.load(Ordering::SeqCst) && self.has_state()
     }
 
     pub(crate) fn feature_level(&self) -> u16 {
@@ -310,92 +310,118 @@ impl StateHandle {
         self.0.blocked_index.store(index.unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// Returns whether the state is a [placeholder](State::placeholder).
-    pub(crate) fn is_discarded(&self) -> bool {
-        self.0.is_discarded.load(Ordering::Relaxed)
+    /// Returns whether this node has a state. It may lose it at any time.
+    pub(crate) fn has_state(&self) -> bool {
+        self.0.has_state.load(Ordering::SeqCst)
     }
 
-    /// Replaces the state with what `new` makes of it, and deletes its value files once nothing
-    /// uses them. No manifest may list them.
+    /// Returns the log index at which the state was last frozen for a checkpoint.
+    pub(crate) fn frozen_index(&self) -> u64 {
+        self.0.frozen_index.load(Ordering::SeqCst)
+    }
+
+    /// Returns the last membership that was applied or skipped.
+    pub(crate) fn membership(&self) -> Arc<StoredMembership> {
+        Arc::clone(self.lock_unchecked().position().1)
+    }
+
+    /// See [`Slot::last_hash`].
+    pub(crate) fn last_hash(&self) -> Option<(u64, u64)> {
+        self.lock_unchecked().last_hash()
+    }
+
+    /// Makes `new` the live state, and deletes the previous one's value files once nothing uses them. No
+    /// manifest may list them.
     ///
     /// # Errors
     /// Fails if applying an entry has failed.
-    pub(crate) fn replace(
-        &self,
-        watches: &Watches,
-        new: impl FnOnce(&State) -> State,
-    ) -> io::Result<()> {
+    pub(crate) fn replace(&self, watches: &Watches, new: State) -> io::Result<()> {
+        let old = self.swap(self.lock()?, watches, Slot::Loaded(Box::new(new)));
+        // This includes the value files that no checkpoint has listed yet.
+        old.0.value_log().mark_obsolete();
         // Free the old state in the background without waiting.
-        drop(background::dispose(self.swap(watches, new)?));
+        drop(background::dispose(old));
         Ok(())
     }
 
-    /// Like [`StateHandle::replace`], but returns the old state and its view.
-    fn swap(
-        &self,
-        watches: &Watches,
-        new: impl FnOnce(&State) -> State,
-    ) -> io::Result<(State, Option<View>)> {
-        let (old, old_view, wakeups) = {
-            let mut current = self.lock()?;
-            let new = new(&current);
-            // A swapped checkpoint has the same contents, which need no new confirmation.
-            if new.is_discarded || new.last_applied != current.last_applied {
-                self.0.is_confirmed.store(false, Ordering::SeqCst);
-            }
-            let old = std::mem::replace(&mut *current, new);
-            // Also take the old view, so that it can be freed once it is unpublished.
-            let old_view = self.latest_view();
-            self.request_view();
-            self.publish_progress(&current);
-            (old, old_view, watches.restart(&current))
-        };
-        wakeups.wake();
-        // This includes the value files that no checkpoint has listed yet.
-        old.history.log.mark_obsolete();
-        Ok((old, old_view))
+    /// Frees the state, if there is one, and keeps its files. Aborts the backups and hash checks.
+    /// Blocks while it frees the memory.
+    ///
+    /// # Errors
+    /// Fails if applying an entry has failed.
+    pub(crate) fn unload(&self, watches: &Watches) -> io::Result<()> {
+        let slot = self.lock()?;
+        let Some(state) = slot.state() else { return Ok(()) };
+        *self.0.unloaded.lock() = Arc::downgrade(&state.lineage);
+        let absent = Slot::Absent(Absent::in_place_of(state));
+        self.swap(slot, watches, absent);
+        self.held_views()
+            .abort_all("aborted, because this node replaces its data. Use another node");
+        Ok(())
     }
 
-    /// Discards the checkpoint and replaces the state with a placeholder until a snapshot arrives.
-    /// Blocks on I/O. See `hearthdb_storage::checkpoint::discard` for when this is safe.
+    /// Discards the checkpoint and the state, until a snapshot arrives. Blocks on I/O. See
+    /// `hearthdb_storage::checkpoint::discard` for when this is safe.
     pub(crate) fn discard(&self, checkpoints: &Checkpoints, watches: &Watches) -> io::Result<()> {
         checkpoints.discard()?;
-        let (old, _) = self.swap(watches, |old| {
-            State::placeholder(old.last_applied, Arc::clone(&old.membership))
-        })?;
-        *self.0.discarded.lock() = Arc::downgrade(&old.lineage);
-        self.held_views()
-            .abort_all("aborted, because this node needs a snapshot. Use another node");
+        self.unload(watches)?;
+        self.delete_unloaded_values(0);
         Ok(())
     }
 
-    /// Returns whether a view still keeps a discarded state in memory.
-    pub(crate) fn has_discarded_view(&self) -> bool {
-        self.0.discarded.lock().strong_count() > 0
+    /// Deletes the unloaded state's value files from `address` on, and keeps the others on disk.
+    pub(crate) fn delete_unloaded_values(&self, address: u64) {
+        let log = match &mut *self.lock_unchecked() {
+            Slot::Loaded(_) => return,
+            Slot::Absent(absent) => std::mem::take(&mut absent.value_log),
+        };
+        log.tail(address).mark_obsolete();
+    }
+
+    /// Puts `new` in `slot`, and returns the old contents and their view.
+    fn swap(&self, mut slot: StateGuard<'_>, watches: &Watches, new: Slot) -> (Slot, Option<View>) {
+        // A swapped checkpoint has the same contents, which need no new confirmation.
+        if new.state().is_none() || new.last_hash() != slot.last_hash() {
+            self.0.is_confirmed.store(false, Ordering::SeqCst);
+        }
+        let old = (std::mem::replace(&mut *slot, new), self.latest_view());
+        self.request_view();
+        self.publish_slot(&slot);
+        // Without a history, the watchers wait where they are.
+        let wakeups = watches.restart(slot.state().unwrap_or(&State::default()));
+        drop(slot);
+        wakeups.wake();
+        old
+    }
+
+    /// Returns whether a view still keeps an unloaded state in memory.
+    pub(crate) fn has_unloaded_view(&self) -> bool {
+        self.0.unloaded.lock().strong_count() > 0
     }
 
     /// Calls `read` on the live state without creating a view, so later updates need not copy
     /// anything. This blocks the apply loop, so use it only to read a few values.
-    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.lock_unchecked())
+    pub(crate) fn with_state<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
+        self.lock_unchecked().state().map(read)
     }
 
     /// Returns the records whose stored values may decide `command`, as of the last applied entry.
     pub(crate) fn deciding_values(&self, command: &DecodedCommand) -> Vec<PinnedRecord> {
         match &command.deciding_ranges()[..] {
             [] => Vec::new(),
-            ranges => self.with_state(|state| state.deciding_values(ranges)),
+            ranges => self.with_state(|state| state.deciding_values(ranges)).unwrap_or_default(),
         }
     }
 
     /// Calls `update` on the live state. It may change only what is local to this node, such as the
     /// files of the value log. Unpublishes the view, which would keep the previous ones.
-    pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = self.lock_unchecked();
+    pub(crate) fn update_local_state<T>(&self, update: impl FnOnce(&mut State) -> T) -> Option<T> {
+        let mut slot = self.lock_unchecked();
+        let state = slot.state_mut()?;
         self.0.view.store(None);
-        let result = update(&mut state);
-        self.publish_memory_usage(&state);
-        result
+        let result = update(state);
+        self.publish_memory_usage(state);
+        Some(result)
     }
 
     /// Freezes the state and its dirty set for a checkpoint. The view is not published, because
@@ -404,8 +430,16 @@ impl StateHandle {
     /// # Errors
     /// Fails if applying an entry failed or panicked, because a partially applied entry must not
     /// reach the disk.
-    pub(crate) fn freeze(&self) -> io::Result<FrozenState> {
-        Ok(self.lock()?.freeze())
+    pub(crate) fn freeze(&self) -> io::Result<Option<FrozenState>> {
+        Ok(self.lock()?.state_mut().map(|state| {
+            self.0.frozen_index.store(state.applied_index(), Ordering::SeqCst);
+            state.freeze()
+        }))
+    }
+
+    /// Records that an entry may be partly applied. The state must be locked.
+    pub(super) fn mark_failed(&self) {
+        self.0.has_failed.store(true, Ordering::Relaxed);
     }
 
     /// Records that openraft has started. Entries applied from now on are new, not replayed.
@@ -423,27 +457,28 @@ impl StateHandle {
     }
 
     /// Returns a view that includes every entry whose reply was sent before the call.
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> Option<View> {
         self.0.activity.record();
         self.request_view();
         if let Some(view) = self.latest_view()
             && view.applied_index() >= self.applied_index()
         {
-            return view;
+            return Some(view);
         }
         // If applying an entry panicked, Raft is down. The partially applied entry is never
         // acknowledged, and the node stops.
-        let state = self.lock_unchecked();
-        match self.latest_view() {
+        let slot = self.lock_unchecked();
+        let state = slot.state()?;
+        Some(match self.latest_view() {
             // Another reader published a view while this one waited for the lock.
             Some(view) if view.applied_index() >= state.applied_index() => view,
-            _ => self.publish(&state),
-        }
+            _ => self.publish(state),
+        })
     }
 
     /// Waits for the first view that includes log index `index`. The caller is responsible for the
     /// timeout.
-    pub(crate) async fn view_at(&self, index: u64) -> View {
+    pub(crate) async fn view_at(&self, index: u64) -> Option<View> {
         self.request_view();
         if self.applied_index() >= index {
             return self.view();
@@ -456,7 +491,7 @@ impl StateHandle {
 
     /// Waits for the first view that includes `revision`. The caller is responsible for the
     /// timeout.
-    pub(crate) async fn view_at_revision(&self, revision: u64) -> View {
+    pub(crate) async fn view_at_revision(&self, revision: u64) -> Option<View> {
         self.request_view();
         // The sender lives in `self`.
         drop(self.subscribe().wait_for(|_| self.revision() >= revision).await);
@@ -485,8 +520,7 @@ impl StateHandle {
 
     /// Copies the parts of `state` that can be read without the lock.
     fn store_counters(&self, state: &State) {
-        // A placeholder has an empty policy, which would be taken for open access.
-        if !state.is_discarded && !Arc::ptr_eq(&state.policy, &self.policy()) {
+        if !Arc::ptr_eq(&state.policy, &self.policy()) {
             self.0.policy.store(Arc::clone(&state.policy));
             self.0.policy_changes.send_replace(());
         }
@@ -500,11 +534,26 @@ impl StateHandle {
         self.0.cached_responses.store(state.cached_responses.len() as u64, Ordering::Relaxed);
         self.0.cached_response_bytes.store(state.idempotency_bytes(), Ordering::Relaxed);
         self.0.clock_ms.store(state.clock_ms, Ordering::Relaxed);
-        self.0.is_discarded.store(state.is_discarded, Ordering::Relaxed);
+        self.0.has_state.store(true, Ordering::SeqCst);
         self.0.next_expiry_ms.store(state.next_expiry_ms(), Ordering::Relaxed);
         self.0.applied.store(state.applied_index(), Ordering::SeqCst);
         self.0.revision.store(state.revision(), Ordering::SeqCst);
         self.0.compacted_revision.store(state.compacted_revision(), Ordering::Relaxed);
+    }
+
+    /// Like [`StateHandle::publish_progress`], for a node that may have no state.
+    pub(super) fn publish_slot(&self, slot: &Slot) {
+        if let Some(state) = slot.state() {
+            return self.publish_progress(state);
+        }
+        let (last_skipped, membership) = slot.position();
+        let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
+        let index = last_skipped.map_or(0, |id| id.index);
+        self.0.has_state.store(false, Ordering::SeqCst);
+        self.0.view.store(None);
+        self.0.feature_level.store(level, Ordering::SeqCst);
+        self.0.applied.store(index, Ordering::SeqCst);
+        self.0.applied_index.send_replace(index);
     }
 
     /// Announces the progress of `state` after a change, and publishes a view if one was requested.
@@ -525,8 +574,8 @@ impl StateHandle {
     /// A large delete holds the lock for seconds. Its waiters must not occupy every worker thread,
     /// because heartbeats would stop.
     fn lock_unchecked(&self) -> StateGuard<'_> {
-        let state = &self.0.state;
-        let guard = state.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| state.lock()));
+        let slot = &self.0.slot;
+        let guard = slot.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| slot.lock()));
         StateGuard { guard, has_failed: &self.0.has_failed }
     }
 

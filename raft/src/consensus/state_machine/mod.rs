@@ -1,13 +1,14 @@
 //! The openraft state machine, implemented on top of [`State`].
 //!
 //! This file applies entries. [`adapter`] implements openraft's traits, [`values`] reads large values
-//! outside the lock, and [`handle`] gives readers access to the state. [`checkpoint_swap`] replaces the
-//! state's files with another member's.
+//! outside the lock, and [`handle`] gives readers access to the state. [`replacement`] replaces the
+//! state with another member's.
 
 mod adapter;
-pub(crate) mod checkpoint_swap;
 mod handle;
 pub(crate) mod metrics;
+pub(crate) mod replacement;
+mod slot;
 mod values;
 
 use std::io;
@@ -32,6 +33,7 @@ use openraft::storage::ApplyResponder;
 
 pub(crate) use crate::consensus::state_machine::handle::StateHandle;
 use crate::consensus::state_machine::metrics::StateMetrics;
+use crate::consensus::state_machine::slot::Slot;
 
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
@@ -81,7 +83,7 @@ impl StateMachine {
         watches: Arc<Watches>,
         metrics: StateMetrics,
     ) -> Self {
-        metrics.observe(&handle.view());
+        handle.with_state(|state| metrics.observe(state));
         let mut changes = Changes::default();
         changes.reads.mode = ReadMode::Deferred;
         Self {
@@ -118,7 +120,16 @@ impl StateMachine {
         // applied.
         let is_first_apply = self.handle.has_started();
         let (log, wakeups) = {
-            let mut state = self.handle.lock()?;
+            let mut slot = self.handle.lock()?;
+            let state = match &mut *slot {
+                Slot::Loaded(state) => &mut **state,
+                Slot::Absent(absent) => {
+                    // The responders are dropped, so the callers are told that the outcomes are unknown.
+                    batch.drain(..).for_each(|(decoded, _)| absent.skip(decoded.entry));
+                    self.handle.publish_slot(&slot);
+                    return Ok(ValueLog::default());
+                }
+            };
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
             let (count, mut entries) = (batch.len(), batch.drain(..));
             while state.history.log.end() < end_max
@@ -128,8 +139,8 @@ impl StateMachine {
                     (entry_size(&entry.entry), state.history.log.end());
                 // A new cluster is at revision 1, so compacting that discards nothing.
                 let compacted_revision = state.compacted_revision().max(1);
-                let outcomes =
-                    state.try_update(|state| apply_entry(state, entry, &mut self.changes))?;
+                let applied = apply_entry(state, entry, &mut self.changes);
+                let outcomes = applied.inspect_err(|_| self.handle.mark_failed())?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 self.handle.count_applied(commands as u64, bytes);
                 if is_first_apply
@@ -151,8 +162,6 @@ impl StateMachine {
                 if is_hash_check {
                     self.handle.hash_checks().start(state.clone(), self.handle.held_views());
                 }
-                // A placeholder has no outcomes, so the callers are told that they are unknown.
-                let responder = responder.filter(|_| !state.is_discarded);
                 let deferred = std::mem::take(&mut self.changes.reads.deferred);
                 replies.extend(responder.map(|responder| (responder, outcomes, deferred)));
             }
@@ -161,11 +170,11 @@ impl StateMachine {
             let applied_entries = count - batch.len();
             self.metrics.apply_batch_entries.observe(applied_entries as f64);
             self.handle.set_ordinary_writes(self.changes.ordinary_writes);
-            self.handle.publish_progress(&state);
-            self.metrics.observe(&state);
+            self.handle.publish_progress(state);
+            self.metrics.observe(state);
             // Record events after publishing, so that a watcher that receives an event finds the
             // change in every view.
-            let wakeups = self.watches.record(&state, &mut self.changes);
+            let wakeups = self.watches.record(state, &mut self.changes);
             (state.history.log.unfinished_tail(), wakeups)
         };
         for (responder, outcomes, deferred) in replies {
@@ -199,7 +208,6 @@ pub(crate) fn apply_entry(
     let Entry { log_id, payload } = entry;
     let mut outcomes = Vec::new();
     match payload {
-        EntryPayload::Normal(_) if state.is_discarded => state.apply_empty(log_id),
         EntryPayload::Normal(batch) => {
             outcomes.reserve_exact(batch.len());
             for command in commands? {
@@ -212,6 +220,11 @@ pub(crate) fn apply_entry(
         EntryPayload::Blank => state.apply_empty(log_id),
     }
     Ok(outcomes)
+}
+
+/// Returns the error of work that needs this node's state while it has none.
+pub(crate) fn no_state() -> io::Error {
+    io::Error::other("the node is replacing its data")
 }
 
 /// The openraft instance type for this crate's state machine.
@@ -231,6 +244,8 @@ pub(crate) fn committed_membership(raft: &Raft) -> Arc<StoredMembership> {
     Arc::clone(&raft.server_metrics().borrow_watched().committed_membership_config)
 }
 
+#[cfg(test)]
+mod replacement_tests;
 #[cfg(test)]
 mod storage_tests;
 #[cfg(test)]

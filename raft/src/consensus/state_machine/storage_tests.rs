@@ -10,7 +10,7 @@ use hearthdb_state::state::contents::View;
 use hearthdb_state::types::raft::{Entry, LogId, Payload, TypeConfig};
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
-use hearthdb_storage::checkpoint::incoming::{PendingSync, ReceivedSnapshot};
+use hearthdb_storage::checkpoint::incoming::{PendingSync, StagedCheckpoint};
 use hearthdb_storage::checkpoint::outgoing::PinnedCheckpoint;
 use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::{RaftLogReader, RaftLogStorageExt, RaftStateMachine};
@@ -37,11 +37,13 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
 fn open_checkpoints(dir: &Path) -> (Checkpoints, View) {
     let duration = Histogram::with_opts(HistogramOpts::new("d", "d")).unwrap();
     Checkpoints::create(dir).unwrap();
-    Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap()).unwrap()
+    let written = IntGauge::new("w", "w").unwrap();
+    let (checkpoints, view) = Checkpoints::open(dir, 1 << 20, duration, written).unwrap();
+    (checkpoints, view.unwrap())
 }
 
-/// Receives and loads another directory's checkpoint, without a network.
-pub(super) fn transfer(pinned: PinnedCheckpoint, to: &Checkpoints) -> io::Result<ReceivedSnapshot> {
+/// Receives another directory's checkpoint, without a network.
+pub(super) fn stage(pinned: PinnedCheckpoint, to: &Checkpoints) -> io::Result<StagedCheckpoint> {
     let mut incoming = to.begin_receiving(&pinned.manifest()?)?;
     let files = pinned.into_files();
     for (index, size) in files.sizes().enumerate() {
@@ -50,7 +52,7 @@ pub(super) fn transfer(pinned: PinnedCheckpoint, to: &Checkpoints) -> io::Result
         files.read(index, offset, &mut bytes)?;
         incoming.write(&bytes)?.into_iter().try_for_each(PendingSync::run)?;
     }
-    to.load_received(incoming)
+    to.stage(incoming)
 }
 
 pub(super) fn open_storage(dir: &Path) -> (LogStore, StateMachine) {

@@ -14,9 +14,9 @@ use crate::testing::fixtures::{apply, plain, put, put_with_ttl, txn_of};
 
 /// Updates the state the same way as an applied batch.
 fn apply_put(handle: &StateHandle, index: u64) {
-    let mut state = handle.lock().unwrap();
-    apply(&mut state, index, put("k", b"v"));
-    handle.publish_progress(&state);
+    let mut slot = handle.lock().unwrap();
+    apply(slot.state_mut().unwrap(), index, put("k", b"v"));
+    handle.publish_slot(&slot);
 }
 
 /// Applies a batch and returns whether it published a view.
@@ -29,7 +29,7 @@ fn batch_publishes_view(handle: &StateHandle, index: u64) -> bool {
 fn publishes_views_only_for_readers() {
     let handle = StateHandle::new(Arc::new(State::default()));
     assert!(!batch_publishes_view(&handle, 1));
-    assert_eq!(handle.view().applied_index(), 1);
+    assert_eq!(handle.view().unwrap().applied_index(), 1);
     assert!(batch_publishes_view(&handle, 2));
     assert!(!batch_publishes_view(&handle, 3));
     // The store's own periodic queries must not request a view.
@@ -37,9 +37,9 @@ fn publishes_views_only_for_readers() {
     assert_eq!(handle.next_expiry_ms(), u64::MAX);
     assert_eq!(handle.clock_ms(), 1003);
     assert!(handle.data_bytes() > 0);
-    assert_eq!(handle.with_state(State::applied_index), 3);
+    assert_eq!(handle.with_state(State::applied_index), Some(3));
     assert!(!batch_publishes_view(&handle, 4));
-    assert_eq!(handle.view().applied_index(), 4);
+    assert_eq!(handle.view().unwrap().applied_index(), 4);
 }
 
 /// The read index is the leader's applied index, and any client that has seen a view may request
@@ -53,7 +53,7 @@ fn applied_index_and_views_stay_consistent() {
         scope.spawn(|| (1..=ENTRIES).for_each(|index| apply_put(&handle, index)));
         let mut index = 0;
         while index < ENTRIES {
-            let view = handle.view();
+            let view = handle.view().unwrap();
             assert!(
                 view.applied_index() >= index,
                 "the view at index {} lags applied index {index}",
@@ -154,8 +154,8 @@ async fn partially_applied_state_is_not_persisted_or_sent() {
     checkpoint(&mut machine).await.unwrap();
     let handle = machine.handle.clone();
     let panicking = std::thread::spawn(move || {
-        let mut state = handle.lock().unwrap();
-        apply(&mut state, 3, put("k", b"half"));
+        let mut slot = handle.lock().unwrap();
+        apply(slot.state_mut().unwrap(), 3, put("k", b"half"));
         panic!("deliberate panic");
     });
     panicking.join().unwrap_err();
@@ -172,7 +172,7 @@ async fn frees_overwritten_values() {
     let dir = tempfile::TempDir::new().unwrap();
     let mut machine = open_storage(dir.path()).1;
     apply_entries(&mut machine, 1..=2).await;
-    let record = machine.handle.view().get("k1").unwrap().clone();
+    let record = machine.handle.view().unwrap().get("k1").unwrap().clone();
     checkpoint(&mut machine).await.unwrap();
     for index in 3..=4 {
         apply_ops(&mut machine, std::iter::once((index, Op::delete("k1")))).await;

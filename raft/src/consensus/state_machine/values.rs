@@ -35,7 +35,7 @@ pub(super) fn deciding_values(
 }
 
 /// Reads [`deciding_values`], and returns them by address. Waits until the disk or a member supplies
-/// each, or the state is discarded.
+/// each, or the state is unloaded.
 ///
 /// # Errors
 /// Fails if a value is unreadable and the other members cannot be asked.
@@ -68,7 +68,7 @@ async fn wait_for_values(
     index: u64,
 ) -> io::Result<Vec<Bytes>> {
     let mut logged_kind = None;
-    while !state.is_discarded() {
+    while state.has_state() {
         let error = match read_values(directory, records, false).await {
             Err(error) if error.kind() != io::ErrorKind::NotConnected => error,
             result => return result,

@@ -132,7 +132,7 @@ impl BootstrapAdmission {
         let mut pending_changes = self.pending_members.subscribe();
         let mut is_warning_due = false;
         loop {
-            let applied_membership = state_handle.with_state(|state| Arc::clone(&state.membership));
+            let applied_membership = state_handle.membership();
             let absent =
                 absent_members(members, &self.pending_members.borrow(), &applied_membership);
             if absent.len() <= absent_max {

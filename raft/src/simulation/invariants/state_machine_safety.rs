@@ -16,7 +16,7 @@ impl Invariant for StateMachineSafety {
         if internals.is_quarantined {
             return Err(format!("state machine safety: {node} is quarantined"));
         }
-        if internals.is_discarded {
+        if !internals.has_state {
             return Ok(held_if(false));
         }
         let state = [internals.hash, internals.revision, internals.compacted_revision];

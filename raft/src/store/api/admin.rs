@@ -3,7 +3,6 @@
 
 use std::cmp::max_by_key;
 use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -40,7 +39,7 @@ impl RaftStore {
     /// Like [`RaftStore::member_names`], with the whole member record and whether the member votes.
     /// Includes every applied change, so it is current after [`RaftStore::linearizable_view`].
     pub fn local_members(&self) -> Vec<(u64, Member, bool)> {
-        let applied = self.state.with_state(|state| Arc::clone(&state.membership));
+        let applied = self.state.membership();
         let latest = max_by_key(applied, latest_membership(&self.raft), |it| *it.log_id());
         let membership = latest.membership();
         let is_voter = |id| membership.voter_ids().any(|voter| voter == id);

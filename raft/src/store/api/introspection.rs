@@ -23,8 +23,8 @@ pub(crate) struct NodeInternals {
     pub(crate) compacted_revision: u64,
     pub(crate) hash: u64,
     pub(crate) is_quarantined: bool,
-    /// Whether it has only a placeholder for its state, until a snapshot arrives.
-    pub(crate) is_discarded: bool,
+    /// If not, the revisions and the hash are 0.
+    pub(crate) has_state: bool,
     /// Index of the last purged entry.
     pub(crate) purged_index: u64,
     /// Index of the last checkpointed entry.
@@ -39,7 +39,8 @@ impl RaftStore {
 
     /// Writes a checkpoint whose completion openraft does not learn of.
     pub(crate) async fn write_unreported_checkpoint(&self) -> std::io::Result<()> {
-        self.checkpoints.write(self.state.freeze()?).await.map(drop)
+        let Some(frozen) = self.state.freeze()? else { return Ok(()) };
+        self.checkpoints.write(frozen).await.map(drop)
     }
 
     /// Removes the voter `name` without planning the change, and waits until that is committed.
@@ -79,19 +80,24 @@ impl RaftStore {
     pub(crate) fn internals(&self) -> NodeInternals {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let purged_index = self.log.last_purged_log_id().map_or(0, |id| id.index);
-        self.state.with_state(|state| NodeInternals {
-            cluster_id: self.identity.cluster_id,
-            term: metrics.current_term,
-            is_leader: metrics.state == ServerState::Leader,
-            last_log_index: metrics.last_log_index.unwrap_or(0),
+        let of_state = self.state.with_state(|state| NodeInternals {
             applied_index: state.applied_index(),
             revision: state.revision(),
             compacted_revision: state.compacted_revision(),
             hash: state.hash,
+            has_state: true,
+            ..NodeInternals::default()
+        });
+        let applied_index = self.state.applied_index();
+        NodeInternals {
+            cluster_id: self.identity.cluster_id,
+            term: metrics.current_term,
+            is_leader: metrics.state == ServerState::Leader,
+            last_log_index: metrics.last_log_index.unwrap_or(0),
             is_quarantined: self.state.quarantine().cause().is_some(),
-            is_discarded: state.is_discarded,
             purged_index,
             checkpoint_index: self.checkpoints.last_position().index(),
-        })
+            ..of_state.unwrap_or(NodeInternals { applied_index, ..NodeInternals::default() })
+        }
     }
 }

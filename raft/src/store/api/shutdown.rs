@@ -78,8 +78,8 @@ impl RaftStore {
             }
             let final_checkpoint = async {
                 self.data_dir.check_in_place(Some(self.identity.cluster_id)).await?;
-                let frozen = self.state.freeze()?;
-                self.checkpoints.write(frozen).await
+                let Some(frozen) = self.state.freeze()? else { return Ok(()) };
+                self.checkpoints.write(frozen).await.map(drop)
             };
             let written = tokio::time::timeout_at(deadline, final_checkpoint).await;
             if let Err(error) = written.map_err(timed_out("the final checkpoint"))? {

@@ -38,7 +38,7 @@ impl RaftStore {
             is_running: metrics.running_state.is_ok(),
             is_caught_up: *self.caught_up.borrow()
                 && self.is_application_checked.load(Ordering::Relaxed)
-                && !self.state.is_discarded(),
+                && self.state.has_state(),
             apply_lag: committed.saturating_sub(self.state.applied_index()),
             is_disk_low: self.disk.is_low(),
             fsync_stall: self.stall_detector.stalled_for(),
@@ -64,7 +64,8 @@ impl RaftStore {
             let reports =
                 membership.nodes().map(|(id, member)| self.member_status(*id, member, &metrics));
             let mut members = futures_util::future::join_all(reports).await;
-            subtract_median_offset(&mut members, &self.state.with_state(State::wall_clock));
+            let wall_clock = self.state.with_state(State::wall_clock).unwrap_or_default();
+            subtract_median_offset(&mut members, &wall_clock);
             ClusterStatus {
                 node,
                 feature_level: cluster_feature_level(membership.nodes().map(|(_, member)| member)),
@@ -153,18 +154,22 @@ impl RaftStore {
     /// Updates the gauges. Call this before reading them.
     pub fn refresh_metrics(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (applied_index, state_hash) =
-            self.state.with_state(|state| (state.applied_index(), state.hash));
+        let (applied_index, state_hash) = self
+            .state
+            .with_state(|state| (state.applied_index(), state.hash))
+            .unwrap_or((self.state.applied_index(), 0));
         self.gauges.observe(&metrics, self.leader_with_quorum(&metrics), applied_index, state_hash);
-        let (history, oldest_ms, shortfall_ms) = self.state.with_state(|state| {
+        let of_state = self.state.with_state(|state| {
             let oldest_ms = state.timeline().oldest_clock_ms();
             (state.history.clone(), oldest_ms, self.history_shortfall_ms(state))
         });
-        // The clock of a new cluster is 0 until its first command.
-        let age_ms = if oldest_ms == 0 { 0 } else { self.now_ms().saturating_sub(oldest_ms) };
-        let directory = self.checkpoints.value_directory();
-        self.gauges.history.observe(&history, age_ms, directory);
-        self.gauges.history.observe_times(shortfall_ms, self.clock.wall_offset_ms());
+        if let Some((history, oldest_ms, shortfall_ms)) = of_state {
+            // The clock of a new cluster is 0 until its first command.
+            let age_ms = if oldest_ms == 0 { 0 } else { self.now_ms().saturating_sub(oldest_ms) };
+            let directory = self.checkpoints.value_directory();
+            self.gauges.history.observe(&history, age_ms, directory);
+            self.gauges.history.observe_times(shortfall_ms, self.clock.wall_offset_ms());
+        }
         self.gauges.log.observe(self.log.disk_bytes());
         self.gauges.disk.observe(self.disk_free_bytes());
         self.sessions.refresh_metrics();

@@ -7,9 +7,9 @@ use hearthdb_state::state::contents::View;
 use hearthdb_state::state::indexes::Phase;
 use tokio::time::Instant;
 
+use crate::store::RaftStore;
 use crate::store::errors::ReadError;
 use crate::store::read_barrier::FRESHNESS_REFRESH_AGE;
-use crate::store::{RaftStore, readable};
 
 /// Maximum time for which [`RaftStore::recent_view`] waits for a revision. One that is committed
 /// usually arrives within half a round trip.
@@ -24,20 +24,28 @@ impl RaftStore {
     /// calls.
     ///
     /// # Errors
-    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    /// [`ReadError::Quarantined`]; [`ReadError::NoState`].
     pub fn local_view(&self) -> Result<(View, Option<Duration>), ReadError> {
         self.check_not_quarantined()?;
         let staleness_max = self.read_barrier.freshness.staleness_max();
         if staleness_max.is_none_or(|age| age > FRESHNESS_REFRESH_AGE) {
             self.read_barrier.refresh_in_background();
         }
-        Ok((readable(self.state.view())?, staleness_max))
+        Ok((self.unchecked_view()?, staleness_max))
     }
 
     /// Returns this node's latest view even if the node is quarantined. Use it to authorize
     /// requests, not to serve data.
-    pub fn unchecked_view(&self) -> View {
-        self.state.view()
+    ///
+    /// # Errors
+    /// [`ReadError::NoState`].
+    pub fn unchecked_view(&self) -> Result<View, ReadError> {
+        self.state.view().ok_or(ReadError::NoState)
+    }
+
+    /// Returns the feature level of the last membership that this node has applied.
+    pub fn feature_level(&self) -> u16 {
+        self.state.feature_level()
     }
 
     /// Returns whether the index `name` is ready on this node. Unlike a view, this does not make the
@@ -59,7 +67,7 @@ impl RaftStore {
     pub async fn bounded_staleness_view(&self, age_max: Duration) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
         match self.read_barrier.freshness.staleness_max() {
-            Some(age) if age <= age_max => readable(self.state.view()),
+            Some(age) if age <= age_max => self.unchecked_view(),
             _ => self.linearizable_view().await,
         }
     }
@@ -70,7 +78,7 @@ impl RaftStore {
     /// From the first call, the node requests up to four read indexes a second in the background.
     ///
     /// # Errors
-    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    /// [`ReadError::Quarantined`]; [`ReadError::NoState`].
     pub async fn recent_view(&self, revision: u64) -> Result<Option<View>, ReadError> {
         if self.revision() < revision {
             // Boxed, so that it does not enlarge the future of every read.
@@ -80,18 +88,18 @@ impl RaftStore {
             }
         }
         self.check_not_quarantined()?;
-        self.read_barrier.is_recent().then(|| readable(self.state.view())).transpose()
+        self.read_barrier.is_recent().then(|| self.unchecked_view()).transpose()
     }
 
     /// Returns a view that includes every write acknowledged by any node before this call began.
     ///
     /// # Errors
     /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`];
-    /// [`ReadError::Quarantined`]; [`ReadError::AwaitingSnapshot`].
+    /// [`ReadError::Quarantined`]; [`ReadError::NoState`].
     pub async fn linearizable_view(&self) -> Result<View, ReadError> {
         self.check_not_quarantined()?;
-        if self.state.is_discarded() {
-            return Err(ReadError::AwaitingSnapshot);
+        if !self.state.has_state() {
+            return Err(ReadError::NoState);
         }
         let _span =
             traces::is_sampled().then(|| tracing::info_span!(target: traces::TARGET, "read index"));
@@ -106,7 +114,8 @@ impl RaftStore {
                 .await
                 .map_err(|_| no_leader())?
             {
-                Some(view) => return readable(view),
+                Some(view) => return Ok(view),
+                None if !self.state.has_state() => return Err(ReadError::NoState),
                 None if self.membership.removal_reason().is_some() => return Err(no_leader()),
                 None => {
                     self.check_not_quarantined()?;
@@ -122,7 +131,7 @@ impl RaftStore {
     ///
     /// # Errors
     /// Returns [`ReadError::RevisionNotReached`] if this node has not applied `revision` within the
-    /// request timeout.
+    /// request timeout, or [`ReadError::NoState`].
     pub async fn view_at_least(&self, view: View, revision: u64) -> Result<View, ReadError> {
         if view.revision() >= revision {
             return Ok(view);
@@ -130,9 +139,11 @@ impl RaftStore {
         // Do not hold the view while waiting, because it keeps overwritten values in memory.
         drop(view);
         let reached = self.state.view_at_revision(revision);
-        tokio::time::timeout(self.options.request_timeout, reached).await.map_err(|_| {
-            ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
-        })
+        let view =
+            tokio::time::timeout(self.options.request_timeout, reached).await.map_err(|_| {
+                ReadError::RevisionNotReached { requested: revision, applied: self.revision() }
+            })?;
+        view.ok_or(ReadError::NoState)
     }
 
     /// Waits until this node has applied `revision`. Fails like [`RaftStore::view_at_least`], but is

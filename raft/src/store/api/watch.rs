@@ -42,8 +42,8 @@ impl RaftStore {
     ) -> Result<Watcher, WatchError> {
         loop {
             let compacted = match self.open_watcher(range.clone(), after.map(EventId::end_of)) {
-                Ok(watcher) => return Ok(watcher),
-                Err(compacted) => compacted,
+                Err(compacted @ WatchError::Compacted { .. }) => compacted,
+                opened => return opened,
             };
             let (view, range, start) = (self.local_view()?.0, range.clone(), after.unwrap_or(0));
             after = Some(view.compacted_revision());
@@ -57,7 +57,7 @@ impl RaftStore {
     /// delivered before this call has a later one.
     pub fn watched_revision(&self) -> u64 {
         // See `open_watcher` for why this takes the lock.
-        self.state.with_state(State::revision)
+        self.state.with_state(State::revision).unwrap_or_else(|| self.revision())
     }
 
     /// Opens a watch on ranges of keys or, where they have the name of an index, of its positions. It
@@ -80,7 +80,7 @@ impl RaftStore {
     fn open_watcher(&self, range: KeyRange, after: Option<EventId>) -> Result<Watcher, WatchError> {
         // A batch becomes visible before its events are recorded. Both happen under the state lock.
         let watcher = self.state.with_state(|_| self.watches.watch(range, after));
-        watcher.map_err(|oldest| WatchError::Compacted {
+        watcher.ok_or(ReadError::NoState)?.map_err(|oldest| WatchError::Compacted {
             after: after.unwrap_or(EventId::end_of(0)),
             oldest,
         })

@@ -3,7 +3,7 @@
 //!
 //! Neither condition prevents the node from campaigning, because it may be the only one with the
 //! latest entries. If it wins, it replicates them and transfers leadership again. Only a node that
-//! has discarded its state does not campaign.
+//! has discarded its checkpoint does not campaign.
 //!
 //! Nothing here takes the state lock, which a blocked apply loop may hold.
 
@@ -109,7 +109,7 @@ impl CapacityMonitor {
     }
 
     async fn watch_own_capacity(&self) {
-        let StatusReporter { raft, state, disk, .. } = &*self.reporter;
+        let StatusReporter { raft, state, disk, checkpoints, .. } = &*self.reporter;
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Durations are counted in checks, so that a pause of the process is not a stall.
@@ -118,7 +118,7 @@ impl CapacityMonitor {
         let mut tried = Vec::new();
         loop {
             tick.tick().await;
-            if state.is_discarded() {
+            if checkpoints.last_position().is_discarded {
                 self.elections.block(ElectionBlocker::DiscardedState)
             } else {
                 self.elections.unblock(ElectionBlocker::DiscardedState)
@@ -133,8 +133,8 @@ impl CapacityMonitor {
             blocked_for = count(blocked_for, is_behind && applied == previous);
             low_for = count(low_for, disk.is_low());
             let is_blocked = self.record_blocked_apply(blocked_for);
-            let is_discarded = state.is_discarded();
-            if !(is_discarded || is_blocked || low_for >= LOW_DISK_DELAY)
+            let lacks_state = !state.has_state();
+            if !(lacks_state || is_blocked || low_for >= LOW_DISK_DELAY)
                 || !self.transfer.is_leader()
             {
                 tried.clear();
@@ -153,7 +153,7 @@ impl CapacityMonitor {
                     } else {
                         !report.disk().is_low()
                     };
-                    (is_discarded || is_better) && report.can_lead && matched_index >= previous
+                    (lacks_state || is_better) && report.can_lead && matched_index >= previous
                 })
             };
             let unsuitable = (replication.into_iter().flatten())
@@ -167,8 +167,8 @@ impl CapacityMonitor {
             tried.push(successor);
             transferred_at = Some(Instant::now());
             self.stall_transfers.inc();
-            let cause = if is_discarded {
-                "the state was discarded"
+            let cause = if lacks_state {
+                "the state is being replaced"
             } else if is_blocked {
                 "the apply loop is blocked"
             } else {

@@ -59,11 +59,11 @@ impl ApplicationMonitor {
 
     /// Returns whether `state` has this node's name, or cannot have a name.
     fn is_settled(&self, state: &State) -> bool {
-        state.application() == Some(&self.own.name) || state.is_discarded
+        state.application() == Some(&self.own.name)
     }
 
     async fn check(&self) -> Result<(), String> {
-        if self.reads.state.with_state(|state| self.is_settled(state)) {
+        if self.reads.state.with_state(|state| self.is_settled(state)) == Some(true) {
             self.is_checked.store(true, Ordering::Relaxed);
             return Ok(());
         }

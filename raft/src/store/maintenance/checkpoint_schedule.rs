@@ -46,7 +46,7 @@ pub(crate) async fn run(
         checkpoints.set_disk_low(is_disk_low);
         // While a snapshot is being received, nothing is applied and the checkpoint is about to be
         // replaced. A lost sender is detected within seconds by the read timeout.
-        if checkpoints.is_receiving() || state.is_discarded() || state.are_checkpoints_suspended() {
+        if checkpoints.is_receiving() || !state.has_state() || state.are_checkpoints_suspended() {
             continue;
         }
         let durable = checkpoints.last_position();

@@ -24,7 +24,9 @@ pub(crate) async fn limit(state: StateHandle, memory_bytes_max: u64) {
         if state.held_views().bytes_max() > spare_bytes {
             let state = state.clone();
             let check = move || {
-                state.held_views().abort_excess(&state.with_state(State::clone), spare_bytes)
+                if let Some(current) = state.with_state(State::clone) {
+                    state.held_views().abort_excess(&current, spare_bytes);
+                }
             };
             if blocking(check).await.is_err() {
                 return;

@@ -24,7 +24,7 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::clock::cluster_clock::Clock;
-use crate::consensus::state_machine::StateHandle;
+use crate::consensus::state_machine::{StateHandle, no_state};
 use crate::store::maintenance::history_size::SizeLimiter;
 
 /// Interval between checks for work.
@@ -58,7 +58,10 @@ pub(crate) async fn compact(
         let Some(now_ms) = clock.now_ms().filter(|_| is_leader) else {
             continue;
         };
-        let is_held = state.with_state(|state| state.history_hold_ms(now_ms).is_some());
+        let Some(is_held) = state.with_state(|state| state.history_hold_ms(now_ms).is_some())
+        else {
+            continue;
+        };
         let mut revision = match limiter.compaction_target(is_held).await {
             Ok(target) => target.unwrap_or(0),
             Err(error) => {
@@ -66,8 +69,11 @@ pub(crate) async fn compact(
                 0
             }
         };
-        let (history, current) =
-            state.with_state(|state| (state.history.clone(), state.revision()));
+        let Some((history, current)) =
+            state.with_state(|state| (state.history.clone(), state.revision()))
+        else {
+            continue;
+        };
         let compacted_revision = history.compacted_revision;
         if revision > compacted_revision {
             tracing::info!(
@@ -95,7 +101,7 @@ pub(crate) async fn compact(
         if revision <= compacted_revision && !needs_entry {
             continue;
         }
-        let view = state.with_state(State::clone);
+        let Some(view) = state.with_state(State::clone) else { continue };
         let encoded = blocking(move || encode_compaction(&view, revision)).await;
         let command = match encoded.map_err(io::Error::other).flatten() {
             Ok(command) => command,
@@ -115,7 +121,7 @@ pub(crate) async fn compact(
 fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     // A compaction that discards nothing must not replace the summary of a migration.
     let has_summary = revision > state.compacted_revision();
-    let deletions = if has_summary && !state.is_discarded {
+    let deletions = if has_summary {
         DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
             tracing::warn!(%error, "discarding the summary of compacted deletions");
             Bytes::new()
@@ -171,6 +177,7 @@ impl GarbageCollector {
                 state.history.evict(self.resident_bytes_max);
                 state.history.obsolete_revision()
             });
+            let Some(obsolete_revision) = obsolete_revision else { continue };
             if std::mem::replace(&mut pruned_revision, obsolete_revision) != obsolete_revision
                 && let Err(error) = self.remove_tombstones().await
             {
@@ -213,9 +220,9 @@ impl GarbageCollector {
 
     async fn remove_tombstones(&self) -> Result<(), JoinError> {
         let history = self.state.with_state(|state| state.history.clone());
-        if history.deletions.is_empty() {
+        let Some(history) = history.filter(|history| !history.deletions.is_empty()) else {
             return Ok(());
-        }
+        };
         let obsolete = blocking(move || {
             let deletions = history.deletions.keys();
             let obsolete =
@@ -234,13 +241,13 @@ impl GarbageCollector {
     }
 
     /// Returns the current state, and the revision up to which its history is garbage.
-    pub(in crate::store) fn view(&self) -> (State, u64) {
-        let view = self.state.with_state(State::clone);
+    pub(in crate::store) fn view(&self) -> Option<(State, u64)> {
+        let view = self.state.with_state(State::clone)?;
         // Read this after the view. A snapshot may lack values that an older revision needs.
         let durable_revision = self.checkpoints.last_position().compacted_revision;
         // A snapshot may be durable but not yet installed.
         let revision = durable_revision.min(view.compacted_revision());
-        (view, revision)
+        Some((view, revision))
     }
 
     /// Returns whether the disk is low, or has less to spare than the garbage takes. The history's limit
@@ -255,7 +262,7 @@ impl GarbageCollector {
     /// If `is_thorough`, as little garbage is tolerated as on a low disk.
     async fn collect(self: &Arc<Self>, is_thorough: bool) -> io::Result<bool> {
         loop {
-            let (view, revision) = self.view();
+            let Some((view, revision)) = self.view() else { return Ok(false) };
             let low_free_bytes =
                 (is_thorough || self.needs_space()).then(|| self.disk.free_bytes());
             let plan = blocking(move || {
@@ -315,11 +322,10 @@ impl GarbageCollector {
         output: Option<Arc<Segment>>,
     ) -> io::Result<bool> {
         let file = output.as_ref().and_then(|segment| segment.file());
-        let checked = {
-            let (view, revision) = self.view();
+        let checked = self.view().ok_or_else(no_state).and_then(|(view, revision)| {
             let log = &view.history.log;
             log.check_rewrite(rewrite, output.as_ref(), revision, view.stored_values())
-        };
+        });
         if let Err(error) = checked {
             tracing::error!(%error, "refusing to delete value files that may be in use");
             file.inspect(|file| file.mark_obsolete());
@@ -339,7 +345,7 @@ impl GarbageCollector {
             state.history.log.apply_rewrite(rewrite, output);
             self.watches.restart(state)
         });
-        wakeups.wake();
+        wakeups.unwrap_or_default().wake();
         Ok(true)
     }
 }

@@ -38,6 +38,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::state_machine::latest_membership;
+use crate::consensus::state_machine::no_state;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::maintenance::history::GarbageCollector;
 use crate::transport::rpc::message::CapacityV1;
@@ -139,8 +140,10 @@ impl HistorySpaceV1 {
 impl GarbageCollector {
     /// Measures this node's space for the history. Blocks on disk I/O.
     pub(in crate::store) fn measure_space(&self) -> io::Result<HistorySpaceV1> {
-        let (history, current_bytes) =
-            self.state.with_state(|state| (state.history.clone(), state.stored_bytes));
+        let (history, current_bytes) = self
+            .state
+            .with_state(|state| (state.history.clone(), state.stored_bytes))
+            .ok_or_else(no_state)?;
         let collection = *self.last_collection.lock();
         // Measure the files first. One that is deleted meanwhile then counts twice, which keeps history.
         let file_bytes = self.checkpoints.value_file_bytes()?;
@@ -186,8 +189,11 @@ impl SizeLimiter {
     /// Fails if this node's disk cannot be measured.
     pub(super) async fn compaction_target(&mut self, is_held: bool) -> io::Result<Option<u64>> {
         let limit = SizeLimit::new(self.limits, is_held);
-        let (history, current) =
-            self.collector.state.with_state(|state| (state.history.clone(), state.revision()));
+        let (history, current) = self
+            .collector
+            .state
+            .with_state(|state| (state.history.clone(), state.revision()))
+            .ok_or_else(no_state)?;
         let low_disk_growth = self.capacity.track_low_disk_growth(&history, current);
         if low_disk_growth.is_some_and(|growth| growth.bytes > growth.bytes_max) {
             return Ok(Some(current));
@@ -222,7 +228,7 @@ impl SizeLimiter {
     }
 
     async fn measure_history(&mut self) -> io::Result<(History, HistorySize)> {
-        let view = self.collector.state.with_state(State::clone);
+        let view = self.collector.state.with_state(State::clone).ok_or_else(no_state)?;
         let history = view.history.clone();
         let current_bytes = view.stored_bytes;
         let compacted_revision = history.compacted_revision;

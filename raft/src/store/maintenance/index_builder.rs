@@ -79,7 +79,7 @@ impl IndexBuilder {
         match index.phase {
             Phase::Building { .. } => {
                 let name = index.definition.name();
-                let batch = self.state.with_state(|state| state.next_row_batch(name))?;
+                let batch = self.state.with_state(|state| state.next_row_batch(name))??;
                 Some(self.read(batch).await.map_or_else(IndexStep::Fail, IndexStep::Backfill))
             }
             Phase::Dropping => Some(IndexStep::Strip),
@@ -114,7 +114,7 @@ impl IndexBuilder {
     }
 
     fn log_status(&self, index: &str, log_at: &mut Instant) {
-        let status = self.state.with_state(|state| state.index_status(index));
+        let Some(status) = self.state.with_state(|state| state.index_status(index)) else { return };
         let Some(IndexStatus { state, rows, rows_done, entries, .. }) = status else {
             return tracing::info!(index, "dropped an index");
         };

@@ -59,6 +59,7 @@ pub(super) async fn record(router: &LeaderRouter, state: &StateHandle, clock: &C
         let recorded = state.with_state(|state| state.wall_clock());
         let is_leader = router.leadership.borrow().is_leader;
         if is_leader
+            && let Some(recorded) = recorded
             && !recorded.agrees_with(offset_ms)
             && let Some(offset_ms) = median_of_voters(router, offset_ms, &recorded).await
             && !recorded.agrees_with(offset_ms)

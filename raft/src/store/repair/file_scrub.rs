@@ -11,6 +11,7 @@ use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::spare::SpareFiles;
 
+use crate::consensus::state_machine::no_state;
 use crate::consensus::state_machine::{Raft, StateHandle};
 
 /// Interval between requests for the checkpoint that replaces a corrupt log segment.
@@ -52,7 +53,7 @@ impl FileScrubber {
             checkpoints.scrub(|| throttle.pause())?;
             let damage = log.scrub(|| throttle.pause())?;
             if damage.is_some() {
-                spares.save_from_log(&log, &state.view())?;
+                spares.save_from_log(&log, &*state.view().ok_or_else(no_state)?)?;
             }
             Ok(damage)
         });

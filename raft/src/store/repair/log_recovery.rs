@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::StateHandle;
+use crate::consensus::state_machine::no_state;
 use crate::store::repair::refusal::allow_downgrade;
 
 /// Interval between syncs of the metadata, and so its maximum age after a power loss.
@@ -59,7 +60,7 @@ pub(crate) async fn await_refill(
     let removed = blocking(move || {
         allow_downgrade(&data_dir)?;
         log.remove_damaged_segments(|| {
-            SpareFiles::new(&data_dir).save_from_log(&log, &state.view())
+            SpareFiles::new(&data_dir).save_from_log(&log, &*state.view().ok_or_else(no_state)?)
         })
     });
     if let Err(error) = removed.await.map_err(std::io::Error::other).flatten() {

@@ -35,12 +35,12 @@ pub(crate) async fn run(
         pause = interval;
         files.scrub().await;
         // Weak handles let garbage collection delete files during a long pass.
-        let segments: Vec<_> = collector.state.with_state(|state| {
+        let segments: Option<Vec<_>> = collector.state.with_state(|state| {
             let segments = state.history.log.segments().iter();
             let finished = segments.filter(|segment| segment.is_finished());
             finished.map(Arc::downgrade).collect()
         });
-        for segment in segments.iter().filter_map(Weak::upgrade) {
+        for segment in segments.iter().flatten().filter_map(Weak::upgrade) {
             let collector = Arc::clone(&collector);
             let scrubbed = background::run("scrub", move || scrub(&collector, &segment));
             if let Err(error) = scrubbed.await {
@@ -60,7 +60,7 @@ fn scrub(collector: &GarbageCollector, segment: &Segment) -> io::Result<()> {
     }
     // The hash of a file does not reveal what was already lost when it was written.
     let (history, values) = {
-        let (view, revision) = collector.view();
+        let Some((view, revision)) = collector.view() else { return Ok(()) };
         if !view.history.log.segments().iter().any(|live| std::ptr::eq(&**live, segment)) {
             return Ok(());
         }

@@ -138,13 +138,13 @@ impl Repairer {
             };
             // Only a file that a manifest lists can be replaced. Until then, reads ask the members.
             let durable_end = checkpoints.last_position().value_log_end;
-            let segments: Vec<_> = state.with_state(|state| {
+            let segments: Option<Vec<_>> = state.with_state(|state| {
                 let segments = state.history.log.segments().iter();
                 let durable = segments.take_while(|segment| segment.start() < durable_end);
                 durable.filter(needs_repair).cloned().collect()
             });
             let failed_before = std::mem::take(&mut failed);
-            for segment in segments {
+            for segment in segments.unwrap_or_default() {
                 let start = segment.start();
                 match self.repair(segment, failed_before.contains(&start)).await {
                     Ok(true) => {}
@@ -183,13 +183,14 @@ impl Repairer {
     /// replaced its file, and have it at the same address.
     fn is_damaged(&self, address: u64) -> bool {
         let log = self.collector.state.with_state(|state| state.history.log.clone());
+        let Some(log) = log else { return true };
         let file = log.segment_at(address).and_then(|segment| segment.file());
         file.is_none_or(|file| file.is_suspect() || file.lost_values().contains(&address))
     }
 
     fn is_current(&self, key: &Key, address: u64) -> bool {
         let current = self.collector.state.with_state(|state| state.get(key)?.stored_value());
-        current.is_some_and(|value| value.address == address)
+        current.is_none_or(|current| current.is_some_and(|value| value.address == address))
     }
 
     /// Verifies `segment`, and replaces it if it is damaged. Returns `false` if that has to be
@@ -197,7 +198,9 @@ impl Repairer {
     async fn repair(self: &Arc<Self>, segment: Arc<Segment>, is_retry: bool) -> io::Result<bool> {
         let repairer = Arc::clone(self);
         let inspect = move || Ok(repairer.inspect(segment, is_retry));
-        let mut repair = run_with_priority("repair", Priority::Normal, inspect).await?;
+        let Some(mut repair) = run_with_priority("repair", Priority::Normal, inspect).await? else {
+            return Ok(false);
+        };
         self.fetch_from_members(&mut repair).await;
         let repairer = Arc::clone(self);
         let finish = move || {
@@ -210,12 +213,12 @@ impl Repairer {
     }
 
     /// Reads the file of `segment` and each of its live values. Blocks on disk I/O.
-    fn inspect(&self, segment: Arc<Segment>, is_retry: bool) -> FileRepair {
+    fn inspect(&self, segment: Arc<Segment>, is_retry: bool) -> Option<FileRepair> {
         let is_damaged = segment.file().is_some_and(|file| file.verify(|| ()).is_err());
         if is_damaged && !is_retry {
             self.scrub_request.notify_one();
         }
-        let (view, revision) = self.collector.view();
+        let (view, revision) = self.collector.view()?;
         let values = live_values(&view, revision, &segment);
         let (mut patches, mut unreadable) = (BTreeMap::new(), Vec::new());
         let open_file = &mut OpenFile::default();
@@ -232,7 +235,7 @@ impl Repairer {
                 }),
             }
         }
-        FileRepair { segment, view, is_retry, is_damaged, values, unreadable, patches }
+        Some(FileRepair { segment, view, is_retry, is_damaged, values, unreadable, patches })
     }
 
     /// Adds a patch for each unreadable value that a member supplies.
@@ -321,10 +324,9 @@ impl Repairer {
         let checkpoints = &self.collector.checkpoints;
         let is_receiving = checkpoints.is_receiving();
         let installed = checkpoints.last_position().last_applied;
-        let (view, revision) = self.collector.view();
+        let Some((view, revision)) = self.collector.view() else { return false };
         let log = &view.history.log;
         if is_receiving
-            || view.is_discarded
             || view.last_applied < installed
             || log.files().iter().any(|file| file.is_suspect() || !file.lost_values().is_empty())
         {

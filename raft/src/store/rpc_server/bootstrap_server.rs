@@ -78,7 +78,7 @@ impl RpcServer {
     ) -> io::Result<ResponseV1> {
         // This may write to disk, so it must run to completion even if the connection closes.
         let status = blocking(move || {
-            let applied = self.state.with_state(|state| Arc::clone(&state.membership));
+            let applied = self.state.membership();
             let version = handshake.negotiated_version();
             self.admission.handle_request(&handshake.from_name, version, &request, &applied)
         });

@@ -215,8 +215,8 @@ impl RpcServer {
     fn reason_not_to_lead(&self) -> Option<String> {
         if let Some(cause) = self.state.quarantine().cause() {
             Some(cause.to_string())
-        } else if self.state.is_discarded() {
-            Some("it awaits a snapshot".to_owned())
+        } else if !self.state.has_state() {
+            Some("it is replacing its data".to_owned())
         } else {
             self.status.log.lost_entries().map(|lost| lost.to_string())
         }

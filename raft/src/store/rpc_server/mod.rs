@@ -28,14 +28,14 @@ use hearthdb_io::codec;
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::Identity;
-use hearthdb_storage::spare::SpareFiles;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::snapshot_sender::with_keepalives;
+use crate::consensus::state_machine::replacement::Replacer;
 use crate::consensus::state_machine::{Raft, StateHandle};
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::membership::reconfiguration::MembershipManager;
@@ -75,11 +75,9 @@ pub(crate) struct RpcServer {
     pub(super) peers: Arc<Peers>,
     /// The store into which snapshots are received.
     pub(super) checkpoints: Arc<Checkpoints>,
-    pub(super) spares: SpareFiles,
     pub(super) watches: Arc<Watches>,
     pub(super) snapshot_slot: SnapshotSlot,
-    pub(super) second_state_bytes_max: u64,
-    pub(super) scrub_request: Arc<Notify>,
+    pub(super) replacer: Arc<Replacer>,
     pub(super) admin: Arc<AdminDispatcher>,
     /// Whether this node is shutting down and no longer accepts forwarded writes. Each forward
     /// connection stays subscribed until it has responded to all accepted writes.

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use hearthdb_io::codec;
 use tokio::time::{sleep, timeout};
 
+use crate::consensus::state_machine::no_state;
 use crate::policy_follower::LEADER_TIMEOUT;
-use crate::store::readable;
 use crate::store::rpc_server::RpcServer;
 use crate::transport::frame::{self, Frame, FrameReader, READ_TIMEOUT, invalid_data};
 use crate::transport::rpc::message::{PolicyV1, RequestV1, ResponseV1};
@@ -45,7 +45,8 @@ impl RpcServer {
     async fn read_policy(&self, known_digest: u64) -> Result<PolicyV1, String> {
         let view = loop {
             match self.reads.view().await {
-                Some(view) => break readable(view).map_err(|error| error.to_string())?,
+                Some(view) => break view,
+                None if !self.state.has_state() => return Err(no_state().to_string()),
                 None => sleep(RETRY_INTERVAL).await,
             }
         };

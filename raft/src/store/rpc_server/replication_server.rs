@@ -47,7 +47,7 @@ impl RpcServer {
                 };
                 self.check_leader(from, append.vote(), append.log_ids()).await?;
                 // The next session is refused, which makes the leader send a snapshot.
-                if self.state.is_discarded() {
+                if self.checkpoints.last_position().is_discarded {
                     return Ok(());
                 }
                 if permit_sender.send(budget.acquire(&frame).await?).is_err() {

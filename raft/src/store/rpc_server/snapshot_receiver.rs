@@ -6,10 +6,10 @@
 //! also aborted if the sender is silent for several seconds, because it suspends checkpoints. The
 //! next transfer continues with the bytes received so far.
 //!
-//! Only a small state stays in memory while a snapshot is loaded. A larger one is discarded first, once
-//! all files have arrived.
+//! The [replacement](crate::consensus::state_machine::replacement) begins once all files have arrived. If
+//! they fit on the disk only in place of the node's own, it discards those first.
 //!
-//! A node that has discarded its state, or whose log is blocked on a full disk, accepts no log
+//! A node that has discarded its checkpoint, or whose log is blocked on a full disk, accepts no log
 //! entries. Its capacity report makes the leader purge them, and so send a snapshot.
 
 use std::io;
@@ -25,15 +25,12 @@ use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::raft::{SnapshotMeta, TypeConfig, Vote};
-use hearthdb_state::value_log::ValueRef;
-use hearthdb_state::value_log::segment::OpenFile;
-use hearthdb_storage::checkpoint::incoming::IncomingSnapshot;
+use hearthdb_storage::checkpoint::incoming::{IncomingSnapshot, ReceivedSnapshot};
 use openraft::raft::{AppendEntriesRequest, AppendError, SnapshotResponse};
-use tokio::time::Instant;
 
 use crate::consensus::snapshot_data::SnapshotData;
 use crate::consensus::snapshot_sender::with_keepalives;
-use crate::store::replicas::{check_values_exist, last_copy_error};
+use crate::store::replicas::check_values_exist;
 use crate::store::rpc_server::RpcServer;
 use crate::store::snapshot_stream::{
     Reader, error_response, read_manifest, receive_chunks, respond, respond_and_close,
@@ -46,9 +43,6 @@ use crate::transport::socket::stream::PeerWriter;
 
 /// Delay before log entries are refused, because the leader sends them again at once.
 const REFUSAL_DELAY: Duration = Duration::from_millis(500);
-/// Time for the views of a discarded state to end. Only an application's closure keeps one for long.
-const VIEW_TIMEOUT: Duration = Duration::from_secs(60);
-const VIEW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl RpcServer {
     pub(crate) async fn receive_snapshot(
@@ -94,7 +88,7 @@ impl RpcServer {
             // An earlier transfer succeeded, but its response was lost.
             return Ok(SnapshotResponse::new(self.read_index.current_vote().into()));
         }
-        if !self.has_memory_for_two_states() && !self.is_behind(&meta) {
+        if self.replacer.must_unload() && !self.is_behind(&meta) {
             return with_keepalives(writer, self.acknowledge_from_log(vote, &meta)).await;
         }
         tracing::info!(index = meta.last_log_id.map(|id| id.index), "receiving a snapshot");
@@ -127,13 +121,7 @@ impl RpcServer {
 
         with_keepalives(writer, async {
             let count = |bytes| received.add(bytes);
-            let incoming = receive_chunks(reader, incoming, superseded.as_mut(), count).await?;
-            if !self.has_memory_for_two_states() {
-                // The check may be long. The discard must not outlive this transfer, and so is not cancelled.
-                unless_superseded(superseded, self.check_no_last_copy(from, &meta)).await?;
-                self.discard_state(&meta).await?;
-            }
-            self.wait_for_discarded_views().await;
+            let incoming = receive_chunks(reader, incoming, superseded, count).await?;
             self.install(vote, meta, incoming).await
         })
         .await
@@ -144,12 +132,6 @@ impl RpcServer {
     fn is_behind(&self, meta: &SnapshotMeta) -> bool {
         // The entry is committed, so a log that ends with a later ID has it.
         self.status.log.last_log_id() < meta.last_log_id.map(LogIdV1::from)
-    }
-
-    /// Returns whether a snapshot that fills the quota fits beside this node's state.
-    fn has_memory_for_two_states(&self) -> bool {
-        let own_bytes = self.state.with_state(|state| state.memory_bytes);
-        self.state.is_discarded() || own_bytes <= self.second_state_bytes_max
     }
 
     /// Responds to a snapshot whose last entry is in this node's log, without receiving it. The leader
@@ -183,29 +165,18 @@ impl RpcServer {
         if self.is_behind(meta)
             && blocking(move || checkpoints.fits_only_in_place(&manifest)).await??
         {
+            self.replacer.wait_until_idle().await;
             self.check_no_last_copy(from, meta).await?;
             self.discard_state(meta).await?;
         }
         Ok(())
     }
 
-    /// Waits until a discarded state is freed.
-    async fn wait_for_discarded_views(&self) {
-        let deadline = Instant::now() + VIEW_TIMEOUT;
-        while self.state.has_discarded_view() {
-            if Instant::now() >= deadline {
-                tracing::warn!("loading a snapshot although a transaction still has the old state");
-                break;
-            }
-            tokio::time::sleep(VIEW_POLL_INTERVAL).await;
-        }
-    }
-
     /// Fails if this node may have the last copy of a value.
     async fn check_no_last_copy(&self, from: u64, meta: &SnapshotMeta) -> io::Result<()> {
         let sender = meta.last_membership.membership().get_node(&from);
         let sender = sender.ok_or_else(|| invalid_data("the snapshot does not list its sender"))?;
-        let own = self.state.with_state(State::clone);
+        let Some(own) = self.state.with_state(State::clone) else { return Ok(()) };
         check_values_exist(own, &self.peers, from, sender).await
     }
 
@@ -273,47 +244,22 @@ impl RpcServer {
         meta: SnapshotMeta,
         incoming: IncomingSnapshot,
     ) -> io::Result<SnapshotResponse<TypeConfig>> {
-        let checkpoints = Arc::clone(&self.checkpoints);
-        let own = self.state.with_state(State::clone);
-        let (spares, log) = (self.spares.clone(), self.status.log.clone());
-        let received = blocking(move || {
-            let received = checkpoints.load_received(incoming)?;
-            check_no_value_is_lost(&own, received.view())?;
-            spares.save_from_log(&log, received.view()).map(|()| received)
-        });
-        let received = received.await??;
-        if received.view().snapshot_meta() != meta {
-            return Err(invalid_data("the snapshot's contents do not match its header"));
-        }
-        let snapshot = openraft::storage::Snapshot {
-            meta,
-            snapshot: SnapshotData::Incoming(Box::new(received)),
+        // After a failed attempt, the node may still be loading its own files.
+        self.replacer.wait_until_idle().await;
+        let replacer = Arc::clone(&self.replacer);
+        let stage = move || {
+            let staged = replacer.checkpoints.stage(incoming)?;
+            replacer.check_no_value_is_lost(&staged).map(|()| staged)
         };
-        let installed = self.raft.install_full_snapshot(Vote::from(vote), snapshot).await;
-        // The sender's history may be damaged, which the hashes of its files do not reveal.
-        self.scrub_request.notify_one();
-        installed.map_err(io::Error::other)
+        let (staged, raft) = (blocking(stage).await??, self.raft.clone());
+        let install = async move |received: ReceivedSnapshot| {
+            if received.view().snapshot_meta() != meta {
+                return Err(invalid_data("the snapshot's contents do not match its header"));
+            }
+            let snapshot = SnapshotData::Incoming(Box::new(received));
+            let snapshot = openraft::storage::Snapshot { meta, snapshot };
+            raft.install_full_snapshot(Vote::from(vote), snapshot).await.map_err(io::Error::other)
+        };
+        self.replacer.replace(staged, install).await
     }
-}
-
-/// Fails if `snapshot` lacks a value that `own` can still read, because that may be the last copy.
-/// The sender's repair requests it, and a later snapshot has it. Blocks on disk I/O.
-fn check_no_value_is_lost(own: &State, snapshot: &State) -> io::Result<()> {
-    let open_file = &mut OpenFile::default();
-    let mut is_readable = |state: &State, value: ValueRef| {
-        let segment = state.history.log.segment_at(value.address);
-        segment.is_some_and(|segment| segment.read_value_uncached(value, open_file).is_ok())
-    };
-    for record in own.keys.iter() {
-        if let Some(own_value) = record.stored_value()
-            && let Some(same) =
-                snapshot.get(record.key()).filter(|it| it.revision == record.revision)
-            && let Some(value) = same.stored_value()
-            && !is_readable(snapshot, value)
-            && is_readable(own, own_value)
-        {
-            return Err(last_copy_error("the snapshot", &record.key().into()));
-        }
-    }
-    Ok(())
 }

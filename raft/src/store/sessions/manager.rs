@@ -113,7 +113,7 @@ impl SessionManager {
     /// Returns the remaining TTL of a session, or `None` if this node is not the leader.
     pub(crate) async fn time_left(&self, id: u64) -> Option<TimeLeft> {
         let index = self.read_index.request_index().await.ok()?;
-        let view = self.state.view_at(index).await;
+        let view = self.state.view_at(index).await?;
         let Some((revision, ttl)) = view.session(id).map(revision_and_ttl) else {
             return Some(TimeLeft::NoSession);
         };
@@ -124,7 +124,7 @@ impl SessionManager {
     /// Updates the session count gauge. Called before the metrics are read.
     pub(crate) fn refresh_metrics(&self) {
         let count = if self.tracker.is_active() {
-            self.state.with_state(|state| state.session_count())
+            self.state.with_state(|state| state.session_count()).unwrap_or(0)
         } else {
             0
         };
@@ -148,27 +148,30 @@ impl SessionManager {
         let Ok(index) = self.read_index.request_index().await else {
             return;
         };
-        self.state.view_at(index).await;
+        if self.state.view_at(index).await.is_none() {
+            return;
+        }
         self.tracker.activate();
         let ticked = Notify::new();
-        // Separate loops, so that slow commits do not slow down the sessions' clock.
+        // Separate loops, so that slow commits do not slow down the sessions' clock. Either ends if the node
+        // is without a state. It accepts no renewals then, so every TTL must start again.
         tokio::select! {
             biased;
             _ = leadership.wait_for(|now| !now.is_leader || now.term != term) => {}
-            () = self.track_sessions(&ticked) => {}
-            () = self.run_expiry_batches(&ticked) => {}
+            None = self.track_sessions(&ticked) => {}
+            None = self.run_expiry_batches(&ticked) => {}
         }
     }
 
     /// Keeps the session table in sync with the state, and advances its clock.
-    async fn track_sessions(&self, ticked: &Notify) {
+    async fn track_sessions(&self, ticked: &Notify) -> Option<!> {
         let mut tick = tokio::time::interval(TICK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut newest, mut last_tick, mut was_healthy) = (0, Instant::now(), true);
         loop {
             tick.tick().await;
-            self.track_new_sessions(&mut newest).await;
-            self.prune_closed_sessions().await;
+            self.track_new_sessions(&mut newest).await?;
+            self.prune_closed_sessions().await?;
             let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
             match (was_healthy, self.is_healthy()) {
                 (_, false) => was_healthy = false,
@@ -185,7 +188,7 @@ impl SessionManager {
     }
 
     /// Adds the sessions opened after revision `newest`, and advances it.
-    async fn track_new_sessions(&self, newest: &mut u64) {
+    async fn track_new_sessions(&self, newest: &mut u64) -> Option<()> {
         loop {
             let opened: Vec<(u64, Duration)> = self.state.with_state(|state| {
                 state
@@ -193,41 +196,42 @@ impl SessionManager {
                     .take(SCAN_SESSIONS_MAX)
                     .map(revision_and_ttl)
                     .collect()
-            });
+            })?;
             for &(revision, ttl) in &opened {
                 self.tracker.insert(revision, ttl);
                 *newest = revision;
             }
             if opened.len() < SCAN_SESSIONS_MAX {
-                return;
+                return Some(());
             }
             tokio::task::yield_now().await;
         }
     }
 
     /// Removes the sessions that clients have closed, once they make up half of the table.
-    async fn prune_closed_sessions(&self) {
-        let open = self.state.with_state(|state| state.session_count());
+    async fn prune_closed_sessions(&self) -> Option<()> {
+        let open = self.state.with_state(|state| state.session_count())?;
         if self.tracker.len() as u64 <= 2 * open {
-            return;
+            return Some(());
         }
         for revisions in self.tracker.revisions().chunks(SCAN_SESSIONS_MAX) {
-            self.remove_closed(revisions);
+            self.remove_closed(revisions)?;
             tokio::task::yield_now().await;
         }
+        Some(())
     }
 
     /// Removes from the table the sessions created at `revisions` that have ended, and returns the
     /// revisions of the rest.
-    fn remove_closed(&self, revisions: &[u64]) -> Vec<u64> {
+    fn remove_closed(&self, revisions: &[u64]) -> Option<Vec<u64>> {
         let (open, closed): (Vec<u64>, Vec<u64>) = self.state.with_state(|state| {
             let is_open = |revision: &&u64| state.session_created_at(**revision).is_some();
             revisions.iter().partition(is_open)
-        });
+        })?;
         for revision in closed {
             self.tracker.remove(revision);
         }
-        open
+        Some(open)
     }
 
     /// Returns whether this leader can both receive renewals and commit expirations.
@@ -243,14 +247,14 @@ impl SessionManager {
     }
 
     /// Proposes the removal of expired sessions in batches of limited size.
-    async fn run_expiry_batches(&self, ticked: &Notify) {
+    async fn run_expiry_batches(&self, ticked: &Notify) -> Option<!> {
         loop {
             let expired = self.tracker.take_expired(EXPIRY_BATCH_SESSIONS_MAX);
             if expired.is_empty() {
                 ticked.notified().await;
                 continue;
             }
-            let mut expired = self.remove_closed(&expired);
+            let mut expired = self.remove_closed(&expired)?;
             expired.truncate(self.state.with_state(|state| {
                 let mut keys = 0;
                 let fitting = expired.iter().take_while(|revision| {
@@ -260,9 +264,10 @@ impl SessionManager {
                     fits
                 });
                 fitting.count()
-            }));
-            let id_of =
-                |revision: &u64| self.state.with_state(|state| state.session_created_at(*revision));
+            })?);
+            let id_of = |revision: &u64| {
+                self.state.with_state(|state| state.session_created_at(*revision))?
+            };
             if let Some(first) = expired.first().and_then(id_of) {
                 tracing::info!(
                     sessions = expired.len(),

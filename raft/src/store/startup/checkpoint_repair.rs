@@ -26,7 +26,6 @@ use hearthdb_io::fs::{self, remove_if_exists};
 use hearthdb_io::storage_error::is_corruption;
 use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::state::contents::View;
-use hearthdb_storage::checkpoint::incoming::ReceivedSnapshot;
 use hearthdb_storage::checkpoint::{Checkpoints, load, verify};
 use hearthdb_storage::disk::data_dir::{Identity, STATE_COPY_DIR, STATE_DIR};
 use hearthdb_storage::log::LogStore;
@@ -38,7 +37,6 @@ use tokio::time::Instant;
 use crate::consensus::state_machine::metrics::StateMetrics;
 use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::StoreOptions;
-use crate::store::repair::history::{verify_history, verify_values};
 use crate::store::snapshot_stream::{next_body, receive_checkpoint, request_checkpoint};
 use crate::store::startup::storage::{self, INSPECTION_CACHE_BYTES};
 use crate::transport::frame::{self, invalid_data};
@@ -58,7 +56,7 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum number of members to ask.
 const MEMBERS_MAX: usize = 256;
-/// The admin topic that runs [`verify_values`]. It has no payloads.
+/// The admin topic that runs [`verify_values`](crate::store::repair::history::verify_values). It has no payloads.
 pub(super) const VERIFY_TOPIC: &str = "raft/verify-values";
 /// Time allowed for that: the default data quota at 40 MB/s.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
@@ -99,7 +97,7 @@ impl CheckpointLoader<'_> {
         &self,
         metrics: &StateMetrics,
         repairs: &IntCounter,
-    ) -> Result<(Checkpoints, View), OpenError> {
+    ) -> Result<(Checkpoints, Option<View>), OpenError> {
         let mut incomplete = BTreeSet::new();
         // The new files may be damaged too by the time that they are opened.
         let (mut checkpoints, view) = loop {
@@ -110,13 +108,13 @@ impl CheckpointLoader<'_> {
             repairs.inc();
         };
         checkpoints.set_cluster_id(self.identity.cluster_id);
-        let mut files = view.history.log.files();
+        let mut files = view.as_ref().map_or_default(|view| view.history.log.files());
         files.retain(|file| incomplete.contains(&file.descriptor().number));
         files.iter().for_each(|file| file.mark_suspect());
         Ok((checkpoints, view))
     }
 
-    async fn open(&self, metrics: &StateMetrics) -> Result<(Checkpoints, View), OpenError> {
+    async fn open(&self, metrics: &StateMetrics) -> Result<(Checkpoints, Option<View>), OpenError> {
         let StoreOptions { data_dir, cache_bytes, .. } = self.options;
         storage::open_checkpoint(data_dir, self.log, *cache_bytes, metrics).await
     }
@@ -310,11 +308,12 @@ impl CheckpointLoader<'_> {
         let vote = request_checkpoint(&mut connection, index_min).await?;
         let (spares, log) = (SpareFiles::new(&self.options.data_dir), self.log.clone());
         let receiver = Arc::clone(copy);
-        let install = move |received: ReceivedSnapshot| {
+        let install = move |staged| {
             if must_be_intact {
-                verify_values(received.view())?;
-                verify_history(received.view())?;
-            } else {
+                receiver.verify_staged(&staged)?;
+            }
+            let received = receiver.load_received(staged)?;
+            if !must_be_intact {
                 spares.save_from_log(&log, received.view())?;
             }
             receiver.install(received)

@@ -55,6 +55,7 @@ impl RaftStore {
             stall: stall.clone(),
             data_bytes_max: options.data_bytes_max,
             memory_bytes_max: options.memory_bytes_max,
+            checkpoints: Arc::clone(&replica.checkpoints),
             http_advertise: options.http_advertise.clone(),
             aside_directories: node.aside_directories,
             application: options.application.clone(),

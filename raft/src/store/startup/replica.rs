@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hearthdb_io::storage_error::is_corruption;
-use hearthdb_state::state::contents::View;
+use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::watch::Watches;
 use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::disk::data_dir::{
@@ -35,7 +35,7 @@ pub(super) struct StoredData {
     log: LogStore,
     checkpoints: Arc<Checkpoints>,
     /// The state at the checkpoint.
-    view: View,
+    view: Option<View>,
     clock: Clock,
     /// The cause of a quarantine from before the restart.
     divergence: Option<Divergence>,
@@ -55,7 +55,8 @@ impl StoredData {
         if is_salvaged && log.lost_entries().is_none() {
             checkpoints.record_repair("log");
         }
-        if view.last_applied.is_none() {
+        let checkpoint = checkpoints.last_position().meta();
+        if checkpoint.last_log_id.is_none() {
             rewrite_first_entry(&node.identity, &mut log).await.map_err(OpenError::Storage)?;
         }
         let clock =
@@ -64,7 +65,7 @@ impl StoredData {
         let divergence = quarantine::read_marker(&marker).map_err(to_open_error)?;
         let checkpoints = Arc::new(checkpoints);
         // A start that is refused must delete nothing; see `check_log_can_be_refilled`.
-        if log.lost_entries().is_none() || view.membership.nodes().count() > 1 {
+        if log.lost_entries().is_none() || checkpoint.last_membership.nodes().count() > 1 {
             storage::remove_leftovers(node.data_dir.path(), Arc::clone(&checkpoints)).await?;
         }
         Ok(Self { log, checkpoints, view, clock, divergence })
@@ -98,8 +99,11 @@ impl Replica {
         // The election gate, which takes over this setting, exists only once Raft is running.
         let config =
             Arc::new(openraft::Config { enable_elect: log.lost_entries().is_none(), ..config });
-        let watches = Watches::new(&view);
-        let state = StateHandle::new(view);
+        let watches = Watches::new(view.as_deref().unwrap_or(&State::default()));
+        let state = match view {
+            Some(view) => StateHandle::new(view),
+            None => StateHandle::without_state(checkpoints.last_position().meta()),
+        };
         let peers = Peers::new(
             node.identity.cluster_id,
             node.identity.node_id,
@@ -121,7 +125,7 @@ impl Replica {
         };
         let has_suspect_file = || {
             let log = state.with_state(|state| state.history.log.clone());
-            log.files().iter().any(|file| file.is_suspect())
+            log.is_some_and(|log| log.files().iter().any(|file| file.is_suspect()))
         };
         let raft = match start().await {
             // Replaying the log needs a value from another member, which may be starting too and need
@@ -157,7 +161,7 @@ async fn load_checkpoint(
     log: &LogStore,
     listener: &TcpListener,
     metrics: &Metrics,
-) -> Result<(Checkpoints, View), OpenError> {
+) -> Result<(Checkpoints, Option<View>), OpenError> {
     let loader = CheckpointLoader {
         options,
         identity: &node.identity,
@@ -183,7 +187,7 @@ async fn check_application(
     state: &StateHandle,
 ) -> Result<(), OpenError> {
     if let Some(own) = &options.application
-        && let Err(reason) = state.with_state(|state| own.check(state.application()))
+        && let Some(Err(reason)) = state.with_state(|state| own.check(state.application()))
     {
         raft.shutdown().await.map_err(|error| OpenError::Raft(error.to_string()))?;
         let path = options.data_dir.display().to_string();

@@ -57,9 +57,9 @@ pub(crate) async fn create(data_dir: Arc<DataDir>) -> Result<(), OpenError> {
         drop(log);
         Checkpoints::create(&state_dir)?;
         let metrics = StateMetrics::register(&Registry::new()).map_err(io::Error::other)?;
-        let (checkpoints, view) = open_state(&state_dir, INSPECTION_CACHE_BYTES, &metrics)?;
+        let (checkpoints, _) = open_state(&state_dir, INSPECTION_CACHE_BYTES, &metrics)?;
         checkpoints.close();
-        Ok(view.last_applied.is_none())
+        Ok(checkpoints.last_position().last_applied.is_none())
     });
     if is_empty.await? {
         Ok(())
@@ -127,12 +127,12 @@ pub(super) async fn open_checkpoint(
     log: &LogStore,
     cache_bytes: u64,
     metrics: &StateMetrics,
-) -> Result<(Checkpoints, View), OpenError> {
+) -> Result<(Checkpoints, Option<View>), OpenError> {
     let (state_dir, metrics) = (data_dir.join(STATE_DIR), metrics.clone());
     let purged = log.last_purged_log_id();
     run_blocking(move || {
         let (checkpoints, view) = open_state(&state_dir, cache_bytes, &metrics)?;
-        check_continuity(&state_dir, view.last_applied, purged)?;
+        check_continuity(&state_dir, checkpoints.last_position().last_applied, purged)?;
         Ok((checkpoints, view))
     })
     .await
@@ -154,14 +154,16 @@ pub(super) async fn remove_leftovers(
 /// See [`check`].
 pub(crate) async fn open_for_recovery(
     data_dir: &Path,
-) -> Result<(LogStore, State, bool), OpenError> {
+) -> Result<Option<(LogStore, State, bool)>, OpenError> {
     check_single_cluster(data_dir).await?;
     let (log, _) = load_log(data_dir, &Registry::new()).await?;
     let state_dir = data_dir.join(STATE_DIR);
     run_blocking(move || {
-        let (state, is_damaged) = load::salvage(&state_dir, INSPECTION_CACHE_BYTES)?;
+        let Some((state, is_damaged)) = load::salvage(&state_dir, INSPECTION_CACHE_BYTES)? else {
+            return Ok(None);
+        };
         check_continuity(&state_dir, state.last_applied, log.last_purged_log_id())?;
-        Ok((log, state, is_damaged))
+        Ok(Some((log, state, is_damaged)))
     })
     .await
 }
@@ -203,7 +205,7 @@ pub(super) fn open_state(
     dir: &Path,
     cache_bytes: u64,
     metrics: &StateMetrics,
-) -> io::Result<(Checkpoints, View)> {
+) -> io::Result<(Checkpoints, Option<View>)> {
     let opened = Checkpoints::open(
         dir,
         cache_bytes,

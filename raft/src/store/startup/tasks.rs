@@ -15,6 +15,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::election_gate::ElectionGate;
+use crate::consensus::state_machine::replacement::Replacer;
 use crate::membership::bootstrap::admission::BootstrapAdmission;
 use crate::store::failover::capacity::CapacityMonitor;
 use crate::store::failover::failure_detector::FailureDetector;
@@ -96,7 +97,8 @@ impl RaftStore {
         self.spawn(election_backoff::run(Arc::clone(&self.router), Arc::clone(&context.elections)));
         self.spawn(Arc::clone(&self.disk).run());
         self.spawn(Arc::clone(&self.membership).run_maintenance());
-        self.spawn_rpc_server(context, listener);
+        let replacer = self.spawn_history_repair(context);
+        self.spawn_rpc_server(context, listener, replacer);
         self.spawn_checkpointing(context);
         let collector = Arc::new(GarbageCollector {
             state: self.state.clone(),
@@ -169,7 +171,37 @@ impl RaftStore {
         }));
     }
 
-    fn spawn_rpc_server(&mut self, context: &TaskContext, listener: TcpListener) {
+    /// Returns the [`Replacer`], which a repair shares with the receiver of snapshots.
+    fn spawn_history_repair(&mut self, context: &TaskContext) -> Arc<Replacer> {
+        let replacer = Arc::new(Replacer {
+            live: self.state.clone(),
+            log: self.log.clone(),
+            checkpoints: Arc::clone(&self.checkpoints),
+            watches: Arc::clone(&self.watches),
+            spares: SpareFiles::new(&self.options.data_dir),
+            second_state_bytes_max: self.options.second_state_bytes_max,
+            scrub_request: Arc::clone(&context.scrub_request),
+            failure: context.failure.clone(),
+            turn: tokio::sync::Mutex::default(),
+        });
+        let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
+        let repairer = HistoryRepairer {
+            replacer: Arc::clone(&replacer),
+            router: Arc::clone(&self.router),
+            transfer: LeadershipTransfer::new(self.raft.clone(), peers, leadership),
+            disk: Arc::clone(&self.disk),
+            repairs: self.repair_metrics.checkpoints.clone(),
+        };
+        self.spawn(repairer.run());
+        replacer
+    }
+
+    fn spawn_rpc_server(
+        &mut self,
+        context: &TaskContext,
+        listener: TcpListener,
+        replacer: Arc<Replacer>,
+    ) {
         let admission =
             Arc::new(BootstrapAdmission::new(Arc::clone(&context.data_dir), self.identity.clone()));
         let registry = &self.router.peers.registry;
@@ -195,10 +227,8 @@ impl RaftStore {
             peers: Arc::clone(&self.router.peers),
             checkpoints: Arc::clone(&self.checkpoints),
             watches: Arc::clone(&self.watches),
-            spares: SpareFiles::new(&self.options.data_dir),
             snapshot_slot: SnapshotSlot::new(),
-            second_state_bytes_max: self.options.second_state_bytes_max,
-            scrub_request: Arc::clone(&context.scrub_request),
+            replacer,
             admin: Arc::clone(&self.admin_dispatcher),
             stopping: self.stopping.clone(),
             metrics: context.peer_metrics.clone(),
@@ -263,7 +293,7 @@ impl RaftStore {
                         reads.run(measure).await.map(Bytes::from).map_err(|error| error.to_string())
                     }
                     VERIFY_TOPIC => {
-                        let verified = reads.run(move || verify_values(&state.view())).await;
+                        let verified = reads.run(move || verify_values(&state)).await;
                         verified.map(|()| Bytes::new()).map_err(|error| error.to_string())
                     }
                     _ => detector.handle_request(&request).await,
@@ -318,18 +348,6 @@ impl RaftStore {
             live_bytes: None,
         };
         self.spawn(history::compact(limiter, Arc::clone(&self.clock), context.failure.clone()));
-        let history_repairer = HistoryRepairer {
-            collector: Arc::clone(&collector),
-            router: Arc::clone(&self.router),
-            log: self.log.clone(),
-            memory_bytes_max: self.options.memory_bytes_max,
-            repairs: self.repair_metrics.checkpoints.clone(),
-        };
-        self.spawn(history_repairer.run(context.failure.clone()));
-        self.spawn(replicas::replace_blocked_state(
-            Arc::clone(&collector),
-            Arc::clone(&self.router.peers),
-        ));
         self.spawn(log_recovery::sync_metadata(self.log.clone()));
         self.spawn(log_recovery::await_refill(
             self.log.clone(),

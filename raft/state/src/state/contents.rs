@@ -81,8 +81,6 @@ pub struct State {
     pub last_applied: Option<LogId>,
     /// The last membership applied.
     pub membership: Arc<StoredMembership>,
-    /// Whether this is a [placeholder](State::placeholder).
-    pub is_discarded: bool,
     /// Changes that the next checkpoint must write. Empty in a view.
     pub dirty: DirtySet,
     /// Shared by a state and its views. It is the last field, so its count shows when all are freed.
@@ -179,12 +177,6 @@ impl State {
     /// Returns the metadata for a snapshot of this state.
     pub fn snapshot_meta(&self) -> SnapshotMeta {
         SnapshotMeta { last_log_id: self.last_applied, last_membership: (*self.membership).clone() }
-    }
-
-    /// Creates the stand-in for a state that was discarded to make room for a snapshot. It has only
-    /// a log position and a membership, applies no commands, and is never read, written or sent.
-    pub fn placeholder(last_applied: Option<LogId>, membership: Arc<StoredMembership>) -> Self {
-        Self { last_applied, membership, is_discarded: true, ..Self::default() }
     }
 
     /// Creates a mutable state from `view`, which must already be fully checkpointed.

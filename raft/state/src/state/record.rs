@@ -194,7 +194,7 @@ impl<'a> RecordV1<'a> {
         }
     }
 
-    pub(crate) fn to_record(self, key: &[u8]) -> Record {
+    pub fn to_record(self, key: &[u8]) -> Record {
         self.to_indexed_record(key, &[])
     }
 

@@ -52,7 +52,6 @@ impl Commit<'_> {
         let Self { checkpoints, is_open } = self;
         let (dir, old) = (&checkpoints.dir, checkpoints.live());
         assert!(manifest.journal >= old.manifest.journal, "journal numbers must not be reused");
-        assert!(!position.is_discarded, "a placeholder must not become a checkpoint");
         assert!(
             position.last_applied >= old.position.last_applied,
             "a checkpoint must not replace a newer one"

@@ -191,7 +191,8 @@ impl Checkpoints {
             let Some(source) = &mut newest else {
                 return Ok(());
             };
-            if !self.needs_compaction() {
+            // A received checkpoint is about to replace the bases, and may need the memory of the view.
+            if !self.needs_compaction() || self.is_receiving() {
                 return Ok(());
             }
             // Do not take the remaining space from the log only to give up. Space may become free

@@ -1,24 +1,12 @@
-//! Discards the state of a node, which then waits for a snapshot.
+//! Discards the checkpoint of a node, if a snapshot fits on its disk only in that place.
 //!
-//! **Safety.** The log and the vote are kept, so the node goes on voting. The caller must know that
-//! the discarded state exists elsewhere:
-//!
-//! - `store/rpc_server/snapshot_receiver.rs` makes room for a snapshot that does not fit beside the
-//!   state, on disk or in memory. The snapshot must end after this node's log. Its last entry was
-//!   then committed by a majority without this node, so that majority holds everything that is
-//!   discarded.
-//! - `replace_blocked_state` in `store/replicas.rs` gives up a state that cannot apply an entry,
-//!   because no member has a value that the entry needs. A majority without this node must have
-//!   applied that entry.
-//! - `store/repair/history.rs` gives up a state with a damaged history, if no second one fits in memory.
-//!   A majority without this node must have applied every entry in its checkpoint.
-//!
-//! All first call `check_values_exist`, because the other copies of a value may be damaged.
+//! **Safety.** The log and the vote are kept, so the node goes on voting. The snapshot must end after this
+//! node's log. Its last entry was then committed by a majority without this node, so that majority holds
+//! everything that is discarded. The caller also has the sender read its copies of the values.
 //!
 //! **Crashes.** The commit point is the renaming of the manifest, which needs no free space. A
-//! directory with only the renamed manifest loads as a [placeholder](State::placeholder), until the
-//! installation of a snapshot writes a manifest again. Earlier releases refuse such a directory,
-//! and so never take the placeholder for an empty store.
+//! directory with only the renamed manifest opens without a state, until the installation of a
+//! snapshot writes a manifest again.
 
 use std::collections::HashSet;
 use std::io;
@@ -42,19 +30,20 @@ pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("manifest-discarded")
 }
 
-/// Returns the placeholder and a manifest without files, if the state in `dir` was discarded.
-pub(super) fn load(dir: &Path) -> io::Result<Option<(ManifestV3, State)>> {
+/// Returns a manifest without files and its position, if the state in `dir` was discarded.
+pub(super) fn load(dir: &Path) -> io::Result<Option<(ManifestV3, CheckpointPosition)>> {
     let path = path(dir);
     if manifest::path(dir).try_exists()? || !path.try_exists()? {
         return Ok(None);
     }
-    let loaded = fs::read(&path).and_then(|bytes| placeholder(&ManifestV3::parse(&bytes)?));
+    let loaded = fs::read(&path).and_then(|bytes| without_files(&ManifestV3::parse(&bytes)?));
     loaded.map(Some).map_err(|error| with_path(&path, &error))
 }
 
-fn placeholder(old: &ManifestV3) -> io::Result<(ManifestV3, State)> {
+fn without_files(old: &ManifestV3) -> io::Result<(ManifestV3, CheckpointPosition)> {
     let membership = Arc::new(old.meta.membership.clone().try_into()?);
-    let state = State::placeholder(old.meta.last_applied.map(Into::into), membership);
+    let last_applied = old.meta.last_applied.map(Into::into);
+    let empty = State { last_applied, membership, ..State::default() };
     // A new number makes any compaction in progress abort.
     let journal = old.journal + 1;
     let empty_base = BaseV1 {
@@ -63,8 +52,10 @@ fn placeholder(old: &ManifestV3) -> io::Result<(ManifestV3, State)> {
         number: 0,
         files: Vec::new(),
     };
-    let manifest = ManifestV3::of_bases(journal, (&state).into(), vec![empty_base]);
-    Ok((manifest, state))
+    let manifest = ManifestV3::of_bases(journal, (&empty).into(), vec![empty_base]);
+    let mut position = CheckpointPosition::from(&empty);
+    position.is_discarded = true;
+    Ok((manifest, position))
 }
 
 impl Checkpoints {
@@ -76,7 +67,7 @@ impl Checkpoints {
     pub fn discard(&self) -> io::Result<()> {
         let _commit = self.begin_commit()?;
         let old = self.live();
-        let (manifest, state) = placeholder(&old.manifest)?;
+        let (manifest, position) = without_files(&old.manifest)?;
         let (live_path, discarded_path) = (manifest::path(&self.dir), path(&self.dir));
         fs::rename(&live_path, &discarded_path)?;
         if let Err(error) = sync_directory(&self.dir) {
@@ -84,7 +75,7 @@ impl Checkpoints {
             fs::rename(&discarded_path, &live_path)?;
             return Err(error);
         }
-        let position = Arc::new(CheckpointPosition::from(&state));
+        let position = Arc::new(position);
         let new = LiveFiles::new(
             &self.value_directory,
             manifest,

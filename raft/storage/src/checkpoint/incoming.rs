@@ -10,10 +10,10 @@
 //! their contents, so the next transfer reuses them even if it is of a newer checkpoint. The
 //! directory is removed once this node has a checkpoint at the snapshot's log index.
 //!
-//! **Installing.** Complete files are moved to unused local numbers and loaded like a checkpoint at
-//! startup. None of them is live until the manifest is replaced, so a crash at any step leaves
-//! either the old or the new state. If the disk or the memory cannot hold both, the old one is
-//! [discarded](discard) first.
+//! **Installing.** Complete files are moved to unused local numbers, [verified](super::staged),
+//! and loaded like a checkpoint at startup. None of them is live until the manifest is replaced, so a
+//! crash at any step leaves either the old or the new state. If the disk cannot hold both, the old one
+//! is [discarded](discard) first.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{File, OpenOptions};
@@ -126,7 +126,7 @@ impl IncomingSnapshot {
     }
 
     /// Appends the next missing bytes, which may span files. Returns the syncs that are now due,
-    /// all of which must run before [`Checkpoints::load_received`]. Blocks on disk I/O.
+    /// all of which must run before [`Checkpoints::stage`]. Blocks on disk I/O.
     ///
     /// # Errors
     /// Returns `InvalidData` if there are too many bytes or on a [`FileMismatch`]. Other errors
@@ -195,17 +195,29 @@ impl IncomingSnapshot {
     }
 }
 
-/// A complete snapshot, loaded from durable files that are not live yet. Dropping it removes them.
-pub struct ReceivedSnapshot {
-    view: View,
+/// A complete snapshot, in durable files that are not live yet. Dropping it removes them.
+pub struct StagedCheckpoint {
     /// Has local numbers for bases and value files, but still the sender's for journals.
-    manifest: ManifestV3,
+    pub(super) manifest: ManifestV3,
     /// The base directories and value files.
     staged: Vec<RemoveOnDrop>,
     /// `incoming/`, which holds the journals. Their local numbers depend on the checkpoints that
     /// are written until the snapshot is installed.
-    incoming: RemoveOnDrop,
+    pub(super) incoming: RemoveOnDrop,
     _reservation: Arc<Reservation>,
+}
+
+impl StagedCheckpoint {
+    /// Returns the log index of the last included entry, or 0 if there is none.
+    pub fn index(&self) -> u64 {
+        self.manifest.meta.last_applied.map_or(0, |id| id.index)
+    }
+}
+
+/// A [`StagedCheckpoint`] that has been loaded.
+pub struct ReceivedSnapshot {
+    view: View,
+    files: StagedCheckpoint,
 }
 
 impl std::fmt::Debug for ReceivedSnapshot {
@@ -285,13 +297,12 @@ impl Checkpoints {
             && total.saturating_add(BALLAST_BYTES) <= available)
     }
 
-    /// Loads a completely received snapshot, which becomes live only with [`Checkpoints::install`].
-    /// Blocks on disk I/O.
+    /// Moves a completely received snapshot to where it is loaded from. Blocks on disk I/O.
     ///
     /// # Errors
-    /// Returns `UnexpectedEof`, and keeps the files, if bytes are missing. Returns `InvalidData` if
-    /// the files do not hold a valid state. Other errors come from the file system.
-    pub fn load_received(&self, incoming: IncomingSnapshot) -> io::Result<ReceivedSnapshot> {
+    /// Returns `UnexpectedEof`, and keeps the files, if bytes are missing. Other errors come from
+    /// the file system.
+    pub fn stage(&self, incoming: IncomingSnapshot) -> io::Result<StagedCheckpoint> {
         if incoming.current.is_some() {
             let reason = "the snapshot is shorter than its manifest states";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, reason));
@@ -300,15 +311,20 @@ impl Checkpoints {
         drop(self.begin_commit()?);
         let (dir, mut manifest) = (RemoveOnDrop::new(incoming.dir), incoming.manifest);
         let staged = self.move_to_local_numbers(dir.path(), &mut manifest)?;
-        let state =
-            load::load(&self.dir, dir.path(), &self.value_directory, &manifest, ValueLog::open)?;
-        Ok(ReceivedSnapshot {
-            view: Arc::new(state),
-            manifest,
-            staged,
-            incoming: dir,
-            _reservation: incoming.reservation,
-        })
+        Ok(StagedCheckpoint { manifest, staged, incoming: dir, _reservation: incoming.reservation })
+    }
+
+    /// Loads a snapshot, which becomes live only with [`Checkpoints::install`]. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// Returns `InvalidData` if the files do not hold a valid state. Other errors come from the file
+    /// system.
+    pub fn load_received(&self, files: StagedCheckpoint) -> io::Result<ReceivedSnapshot> {
+        let _incoming_guard = self.incoming_lock.lock();
+        drop(self.begin_commit()?);
+        let (journal_dir, values) = (files.incoming.path(), &self.value_directory);
+        let state = load::load(&self.dir, journal_dir, values, &files.manifest, ValueLog::open)?;
+        Ok(ReceivedSnapshot { view: Arc::new(state), files })
     }
 
     /// Gives the bases and value files of `manifest` unused numbers, and moves every file to where
@@ -382,7 +398,7 @@ impl Checkpoints {
         }
         // Every base gets a higher journal number than any before, so that a compaction of the old
         // state aborts.
-        let (manifest, staged) = (&mut snapshot.manifest, &mut snapshot.staged);
+        let (manifest, staged) = (&mut snapshot.files.manifest, &mut snapshot.files.staged);
         let (sender_first, first) = (manifest.oldest_journal(), old.manifest.journal + 1);
         let to_local = |number: u64| number - sender_first + first;
         manifest.journal = to_local(manifest.journal);
@@ -390,7 +406,7 @@ impl Checkpoints {
             base.journal = to_local(base.journal);
         }
         for listed in &mut manifest.journals {
-            let received = journal::path(snapshot.incoming.path(), listed.number);
+            let received = journal::path(snapshot.files.incoming.path(), listed.number);
             listed.number = to_local(listed.number);
             let target = journal::path(&self.dir, listed.number);
             self.retry_while_disk_full(|| fs::rename(&received, &target))?;

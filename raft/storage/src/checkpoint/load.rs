@@ -12,6 +12,7 @@ use std::sync::{Arc, mpsc};
 use std::{io, thread};
 
 use hearthdb_io::storage_error::{is_corruption, with_path};
+use hearthdb_state::snapshot::items::ItemV2;
 use hearthdb_state::snapshot::restore::{RestoredRange, StateBuilder};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
@@ -22,15 +23,16 @@ use crate::checkpoint::{base, discard, journal};
 use crate::spare::SpareFiles;
 
 /// Loads the state in `dir` even if value files are damaged, in order to copy its current values.
-/// Also returns whether a node would refuse to start from these files. Modifies nothing.
+/// Also returns whether a node would refuse to start from these files. Returns `None` if the
+/// checkpoint was discarded. Modifies nothing.
 ///
 /// # Errors
 /// Reports corruption, naming the file, if the manifest, a base or a journal is corrupt or
 /// missing. Other errors come from the file system.
-pub fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
+pub fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<Option<(State, bool)>> {
     use io::ErrorKind::{OutOfMemory, PermissionDenied, Unsupported};
-    if let Some((_, placeholder)) = discard::load(dir)? {
-        return Ok((placeholder, false));
+    if discard::load(dir)?.is_some() {
+        return Ok(None);
     }
     let (manifest, mut is_damaged) = (ManifestV3::read(dir)?, false);
     let is_damage =
@@ -47,7 +49,7 @@ pub fn salvage(dir: &Path, cache_bytes: u64) -> io::Result<(State, bool)> {
             opened
         }
     })?;
-    Ok((state, is_damaged))
+    Ok(Some((state, is_damaged)))
 }
 
 /// Durably replaces the corrupt and missing value files of the checkpoint in `dir`, which is not
@@ -93,23 +95,46 @@ pub(super) fn load(
     ) -> io::Result<(ValueLog, Vec<Deletion>)>,
 ) -> io::Result<State> {
     let mut builder = load_bases(dir, &manifest.bases)?;
-    for journal in &manifest.journals {
-        let replayed = journal::read(journal_dir, journal, |item| {
-            let base = item.position().and_then(|position| manifest.base_containing(position));
-            if base.is_some_and(|base| base.journal < journal.number) {
-                builder.apply_change(item)
-            } else {
-                Ok(())
-            }
-        });
-        replayed.map_err(|error| with_path(&journal::path(journal_dir, journal.number), &error))?;
-    }
+    read_journals(journal_dir, manifest, |item| builder.apply_change(item))?;
     let meta = &manifest.meta;
     let (log, deletions) =
         open_value_log(values, &manifest.value_files, meta.value_log_end, meta.compacted_revision)?;
     builder
         .finish(meta, History::open(log, meta.compacted_revision, deletions))
         .map_err(|error| with_path(&manifest::path(dir), &error))
+}
+
+/// Passes the items of the bases to `visit`, and then the changes that follow them. See [`load`].
+pub(super) fn read_items(
+    dir: &Path,
+    journal_dir: &Path,
+    manifest: &ManifestV3,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    for (index, base) in manifest.bases.iter().enumerate() {
+        read_base(dir, base, manifest.bases.get(index + 1), &mut visit)?;
+    }
+    read_journals(journal_dir, manifest, visit)
+}
+
+/// Passes the changes that the bases do not include to `visit`, in order.
+fn read_journals(
+    dir: &Path,
+    manifest: &ManifestV3,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
+    for journal in &manifest.journals {
+        let read = journal::read(dir, journal, |item| {
+            let base = item.position().and_then(|position| manifest.base_containing(position));
+            if base.is_some_and(|base| base.journal < journal.number) {
+                visit(item)
+            } else {
+                Ok(())
+            }
+        });
+        read.map_err(|error| with_path(&journal::path(dir, journal.number), &error))?;
+    }
+    Ok(())
 }
 
 fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
@@ -120,8 +145,9 @@ fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
         loop {
             let index = next.fetch_add(1, Ordering::Relaxed);
             let Some(base) = bases.get(index) else { return };
-            let result = load_base(dir, base, bases.get(index + 1));
-            let result = result.map_err(|error| with_path(&base::path(dir, base.number), &error));
+            let mut range = RestoredRange::default();
+            let read = read_base(dir, base, bases.get(index + 1), |item| range.add(item));
+            let result = read.map(|()| range);
             // The receiver is dropped after an error.
             if sender.send((index, result)).is_err() {
                 return;
@@ -149,18 +175,23 @@ fn load_bases(dir: &Path, bases: &[BaseV1]) -> io::Result<StateBuilder> {
     })
 }
 
-/// Loads the items of `base` that precede the range of `until`, the next base.
-fn load_base(dir: &Path, base: &BaseV1, until: Option<&BaseV1>) -> io::Result<RestoredRange> {
-    let mut range = RestoredRange::default();
+/// Passes the items of `base` to `visit`, if they precede the range of `until`, the next base.
+fn read_base(
+    dir: &Path,
+    base: &BaseV1,
+    until: Option<&BaseV1>,
+    mut visit: impl FnMut(ItemV2<'_>) -> io::Result<()>,
+) -> io::Result<()> {
     if base.files.is_empty() {
-        return Ok(range);
+        return Ok(());
     }
-    base::read(&base::path(dir, base.number), &base.files, |item| {
+    let path = base::path(dir, base.number);
+    let read = base::read(&path, &base.files, |item| {
         let in_range = item.position().is_some_and(|position| {
             position >= base.range_start()
                 && until.is_none_or(|until| position < until.range_start())
         });
-        if in_range { range.add(item) } else { Ok(()) }
-    })?;
-    Ok(range)
+        if in_range { visit(item) } else { Ok(()) }
+    });
+    read.map_err(|error| with_path(&path, &error))
 }

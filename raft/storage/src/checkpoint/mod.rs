@@ -57,6 +57,7 @@ mod manifest;
 mod open;
 pub mod outgoing;
 mod position;
+mod staged;
 pub mod verify;
 mod writer;
 
@@ -192,14 +193,10 @@ impl Checkpoints {
     ) -> io::Result<bool> {
         let mut commit = self.begin_commit()?;
         let live = self.live();
-        let numbers = removed.iter().map(|file| file.descriptor().number);
-        let mut unmatched: HashSet<u64> = numbers.collect();
+        // By identity, because a file that was opened before a reload has the same number.
+        let mut unmatched = HashSet::<_>::from_iter(removed.iter().map(Arc::as_ptr));
         let value_files = live.value_files.iter().filter_map(|file| {
-            if unmatched.remove(&file.descriptor().number) {
-                added.take()
-            } else {
-                Some(Arc::clone(file))
-            }
+            if unmatched.remove(&Arc::as_ptr(file)) { added.take() } else { Some(Arc::clone(file)) }
         });
         let value_files = value_files.collect();
         if removed.is_empty() || !unmatched.is_empty() {

@@ -35,7 +35,7 @@ impl Checkpoints {
     }
 
     /// Loads the state in `dir`, and deletes no data. Up to `cache_bytes` of large values are
-    /// cached in memory.
+    /// cached in memory. There is no state if the checkpoint was [discarded](discard).
     ///
     /// # Errors
     /// Reports corruption, naming the file, if a file is corrupt or missing. Other errors come
@@ -45,24 +45,23 @@ impl Checkpoints {
         cache_bytes: u64,
         duration_seconds: Histogram,
         written_unix_seconds: IntGauge,
-    ) -> io::Result<(Self, View)> {
+    ) -> io::Result<(Self, Option<View>)> {
         // A killed process may have renamed a file without syncing the directory. The state loaded
         // now is treated as durable, and the log is purged up to it.
         if dir.try_exists()? {
             sync_directory(dir)?;
         }
-        let (manifest, placeholder) = match discard::load(dir)? {
-            Some((manifest, placeholder)) => (manifest, Some(placeholder)),
-            None => (ManifestV3::read(dir)?, None),
-        };
         let value_directory = ValueDirectory::new(dir, cache_bytes)?;
-        let state = match placeholder {
-            Some(placeholder) => placeholder,
-            None => load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?,
+        let (manifest, position, state) = match discard::load(dir)? {
+            Some((manifest, position)) => (manifest, position, None),
+            None => {
+                let manifest = ManifestV3::read(dir)?;
+                let state = load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?;
+                (manifest, CheckpointPosition::from(&state), Some(state))
+            }
         };
-        let next_base = next_base_number(dir)?;
-        let position = Arc::new(CheckpointPosition::from(&state));
-        let value_files = state.history.log.files();
+        let (position, next_base) = (Arc::new(position), next_base_number(dir)?);
+        let value_files = state.as_ref().map_or_default(|state| state.history.log.files());
         value_files.iter().for_each(|file| file.set_listed(true));
         let live =
             LiveFiles::new(&value_directory, manifest, Arc::clone(&position), value_files, None);
@@ -93,7 +92,26 @@ impl Checkpoints {
             repairs: OnceLock::new(),
         };
         checkpoints.record_written();
-        Ok((checkpoints, Arc::new(state)))
+        Ok((checkpoints, state.map(Arc::new)))
+    }
+
+    /// Loads the live checkpoint again, after its state was unloaded. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// See [`Checkpoints::open`].
+    pub fn reload(&self) -> io::Result<State> {
+        let mut postponed = self.write_lock.lock();
+        let _commit = self.begin_commit()?;
+        let (dir, values, old) = (&self.dir, &self.value_directory, self.live());
+        let state = load::load(dir, dir, values, &old.manifest, ValueLog::open)?;
+        // The state and the manifest must share each value file, which deletes itself when unused.
+        let (position, value_files) = (Arc::clone(&old.position), state.history.log.files());
+        let live = LiveFiles::new(values, old.manifest.clone(), position, value_files, Some(&old));
+        old.mark_replaced_by(&live);
+        self.live_files.store(Arc::new(live));
+        // The replay of the log repeats these changes.
+        *postponed = None;
+        Ok(state)
     }
 
     /// Sets the cluster that new manifests name, once the feature level permits it.

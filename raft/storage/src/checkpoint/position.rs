@@ -32,7 +32,7 @@ impl From<&State> for CheckpointPosition {
             last_applied: state.last_applied,
             compacted_revision: state.history.compacted_revision,
             value_log_end: state.history.log.end(),
-            is_discarded: state.is_discarded,
+            is_discarded: false,
             index_bytes: state.index_bytes()
                 + CACHED_RESPONSE_BYTES * state.cached_responses.len() as u64,
             names_cluster: state.feature_level() >= LEVEL_10,

@@ -106,8 +106,8 @@ pub(crate) fn check_version(dir: &Path) -> io::Result<()> {
 /// Returns the feature level of the checkpoint in `dir`, even of a discarded one, or `None` if it
 /// has no members. Fails like [`stored_membership`].
 pub(crate) fn stored_level(dir: &Path) -> io::Result<Option<u16>> {
-    if let Some((_, placeholder)) = discard::load(dir)? {
-        return Ok(placeholder.membership.nodes().map(|(_, member)| member.level).min());
+    if let Some((_, position)) = discard::load(dir)? {
+        return Ok(position.meta().last_membership.nodes().map(|(_, member)| member.level).min());
     }
     Ok(stored_membership(dir)?.nodes().map(|(_, member)| member.level).min())
 }

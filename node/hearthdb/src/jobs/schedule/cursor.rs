@@ -103,7 +103,7 @@ async fn delete_undeclared(host: &JobHost) -> Option<()> {
 
 /// Returns the names, revisions and values of this node's cursors. A schedule reports its invalid one.
 async fn read_cursors(host: &JobHost) -> Vec<(String, u64, Cursor)> {
-    let view = host.raft.unchecked_view();
+    let Ok(view) = host.raft.unchecked_view() else { return Vec::new() };
     let rows = view.scan_prefix(SCHEDULE_PREFIX).take(CURSORS_MAX);
     let rows = rows.filter(|record| record.value_bytes() <= CURSOR_BYTES_MAX);
     let rows = Vec::from_iter(rows.map(|record| {

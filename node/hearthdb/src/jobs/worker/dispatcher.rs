@@ -173,7 +173,7 @@ impl Dispatcher {
     /// Reads the leader's wall clock, if a job waits for it.
     async fn wall_ms(&mut self) -> Option<u64> {
         let scheduled = state_range(self.worker.keys(), JobState::Scheduled);
-        let is_needed = self.raft.unchecked_view().range(&scheduled).next().is_some();
+        let is_needed = self.raft.unchecked_view().ok()?.range(&scheduled).next().is_some();
         if is_needed { self.leader_clock.now_ms(&self.raft).await } else { None }
     }
 

@@ -131,7 +131,7 @@ impl Worker {
     /// release them: a handler may block, or the other nodes may stop too.
     async fn record_shutdown(&self, host: &JobHost, session: u64) {
         let claimed = state_range(self.keys(), JobState::Running);
-        if host.raft.unchecked_view().count_client_keys(&claimed) > 0 {
+        if !host.raft.unchecked_view().is_ok_and(|view| view.count_client_keys(&claimed) == 0) {
             let key = RECORDS.key(self.keys().worker_lock(session));
             let put = host.store(None).put(key, &HolderRecord::default()).ttl(SHUTDOWN_RECORD_TTL);
             // The node can still report the shutdown when it is back.

@@ -30,14 +30,15 @@ pub(super) async fn offer(
     offered: watch::Sender<Option<Turn>>,
 ) -> ! {
     let is_wanted = || {
-        let view = raft.unchecked_view();
+        let Ok(view) = raft.unchecked_view() else { return false };
         view.count_client_keys(&state_range(keys, JobState::Interrupted)) > 0
             && view
                 .job_holding(&keys.lock())
                 .is_some_and(|entry| entry.request.session == session.id)
             && !is_paused(&view, keys)
     };
-    let is_free = || raft.unchecked_view().job_holding(INTERRUPTED_LOCK).is_none();
+    let is_free =
+        || raft.unchecked_view().is_ok_and(|view| view.job_holding(INTERRUPTED_LOCK).is_none());
     loop {
         sleep(POLL_INTERVAL).await;
         if !(is_wanted() && is_free() && can_lose_this_node(raft).await) {

@@ -68,7 +68,8 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
         member.tables = tables.remove(&member.id);
         member.tables.iter_mut().for_each(|tables| tables.retain(|table| may_read(table.clone())));
     }
-    let unready_indexes = indexes::unready(&caller, &store.unchecked_view());
+    let unready_indexes =
+        store.unchecked_view().map_or_default(|view| indexes::unready(&caller, &view));
     Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_release_nodes, ..status }))
 }
 
@@ -94,9 +95,10 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         .map(|report| report.applied_index)
         .max();
     let quota = store.quota_usage();
+    let view = store.unchecked_view().ok();
     Ok(ClusterStatus {
         cluster_id: format!("{:032x}", store.identity().cluster_id),
-        application: store.unchecked_view().application().map(str::to_owned),
+        application: view.as_ref().and_then(|view| view.application().map(str::to_owned)),
         node: node.name.clone(),
         leader: local.leader.map(|(_, name)| name),
         term: local.term,
@@ -113,11 +115,11 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
             data_bytes_max: quota.data_bytes_max,
             memory_bytes: quota.memory_bytes,
             memory_bytes_max: quota.memory_bytes_max,
-            idempotency_bytes: store.unchecked_view().idempotency_bytes(),
+            idempotency_bytes: view.as_ref().map_or(0, |view| view.idempotency_bytes()),
             idempotency_bytes_max: store.idempotency_bytes_max(),
         }),
         backup: Some(backup),
-        history: Some(history::status(store, &store.unchecked_view())),
+        history: view.map(|view| history::status(store, &view)),
         singletons: node.hosted.jobs.singletons(store),
         queues: node.hosted.jobs.queues(store),
         schedules: node.hosted.jobs.schedules.lock().clone(),

@@ -186,7 +186,8 @@ impl Waiter {
         loop {
             let watcher = store.watch(KeyRange::single(lock_entry_key(lock, token)), None).await;
             let mut watcher = watcher.map_err(|error| wait_interrupted(&error.to_string()))?;
-            if store.unchecked_view().holds_lock(lock, token) != Some(false) {
+            if !store.unchecked_view().is_ok_and(|view| view.holds_lock(lock, token) == Some(false))
+            {
                 // The local state may be stale. Waiters are bounded as streams, not by the read
                 // budget.
                 let view = store

@@ -223,7 +223,10 @@ impl LeaderStream {
         let mut watcher = self.watcher.take()?;
         let heartbeat = tokio::time::Instant::now() + node.streams.heartbeat_interval();
         let text = loop {
-            if let Some(event) = self.change_event(&store.unchecked_view()) {
+            let Ok(event) = store.unchecked_view().map(|view| self.change_event(&view)) else {
+                return Some(INTERRUPTED_EVENT.to_owned());
+            };
+            if let Some(event) = event {
                 break event;
             }
             match tokio::time::timeout_at(heartbeat, watcher.changed()).await {

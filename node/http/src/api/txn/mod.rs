@@ -179,9 +179,9 @@ pub(crate) fn expected_read_bytes(store: &RaftStore, keys: &[impl AsRef<[u8]>]) 
         // Taking a view makes the next writes copy parts of the state.
         return 0;
     }
-    let view = store.unchecked_view();
-    let bytes: usize =
-        keys.iter().filter_map(|key| view.get(key)).map(|record| record.value_bytes()).sum();
+    let bytes = store.unchecked_view().map_or(usize::MAX, |view| {
+        keys.iter().filter_map(|key| view.get(key)).map(|record| record.value_bytes()).sum()
+    });
     bytes.min(usize::try_from(TXN_READ_BYTES_MAX).unwrap_or(usize::MAX))
 }
 

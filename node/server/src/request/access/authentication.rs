@@ -346,7 +346,7 @@ impl Claimant<'_> {
         }
         let (_, key) = self.verify_password(&policy, name, password.as_bytes()).await?;
         let password_id = policy.user(name).and_then(|user| user.password_id()).unwrap_or_default();
-        let stored = || key.unseal(name, store.unchecked_view().login(name, password_id)?);
+        let stored = || key.unseal(name, store.unchecked_view().ok()?.login(name, password_id)?);
         if let Some(token) = stored() {
             return Ok(Some(token));
         }

@@ -68,7 +68,7 @@ impl PolicySource<'_> {
     /// Returns a view with the stored tokens and logins.
     pub(super) fn view(self) -> Option<View> {
         match self {
-            Self::Store(store) => Some(store.unchecked_view()),
+            Self::Store(store) => store.unchecked_view().ok(),
             Self::Follower(follower) => follower.view(),
             Self::None => None,
         }

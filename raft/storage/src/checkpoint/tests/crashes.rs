@@ -167,6 +167,6 @@ fn snapshot_transfer_can_be_repeated_after_any_step() {
         sync.run().unwrap();
     }
     check("after the last byte");
-    let _snapshot = checkpoints.load_received(incoming).unwrap();
+    let _snapshot = checkpoints.load_received(checkpoints.stage(incoming).unwrap()).unwrap();
     check("after loading");
 }

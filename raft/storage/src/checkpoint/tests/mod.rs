@@ -41,11 +41,15 @@ fn create() -> (TempDir, Checkpoints) {
     (dir, checkpoints)
 }
 
-fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
+fn reopen_any(dir: &Path) -> io::Result<(Checkpoints, Option<View>)> {
     let duration = Histogram::with_opts(prometheus::HistogramOpts::new("d", "d")).unwrap();
     let opened = Checkpoints::open(dir, 1 << 20, duration, IntGauge::new("w", "w").unwrap())?;
     opened.0.remove_leftovers()?;
     Ok(opened)
+}
+
+fn reopen(dir: &Path) -> io::Result<(Checkpoints, View)> {
+    reopen_any(dir).map(|(checkpoints, view)| (checkpoints, view.unwrap()))
 }
 
 fn restart(checkpoints: Checkpoints, dir: &TempDir) -> (Checkpoints, View) {

@@ -41,7 +41,7 @@ impl Leader {
         let (files, mut incoming) = self.begin(follower);
         let bytes = missing_bytes(&files, &incoming);
         store(&mut incoming, &bytes).unwrap();
-        follower.load_received(incoming).unwrap()
+        follower.load_received(follower.stage(incoming).unwrap()).unwrap()
     }
 
     fn install_in(&self, follower: &Checkpoints) {
@@ -137,7 +137,7 @@ fn interrupted_transfer_resumes_after_restart() {
     let all = missing_bytes(&files, &incoming);
     let (first, rest) = all.split_at(all.len() / 2 + 1);
     store(&mut incoming, first).unwrap();
-    let error = checkpoints.load_received(incoming).unwrap_err();
+    let error = checkpoints.stage(incoming).err().unwrap();
     assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
 
     let (checkpoints, loaded) = restart(checkpoints, &dir);
@@ -145,7 +145,7 @@ fn interrupted_transfer_resumes_after_restart() {
     let (files, mut incoming) = leader.begin(&checkpoints);
     assert!(missing_bytes(&files, &incoming) == rest);
     store(&mut incoming, rest).unwrap();
-    let snapshot = checkpoints.load_received(incoming).unwrap();
+    let snapshot = checkpoints.load_received(checkpoints.stage(incoming).unwrap()).unwrap();
     assert_same_state(snapshot.view(), &leader.state);
 }
 
@@ -283,7 +283,7 @@ fn pinned_files_outlive_compaction_and_collection() {
     assert!(collect(&leader.checkpoints, &mut leader.state) > 0);
     let bytes = missing_bytes(&files, &incoming);
     store(&mut incoming, &bytes).unwrap();
-    let snapshot = checkpoints.load_received(incoming).unwrap();
+    let snapshot = checkpoints.load_received(checkpoints.stage(incoming).unwrap()).unwrap();
     assert_eq!(dump_state(snapshot.view()), expected);
     drop(files);
     // The last pin removes the files in the background.
@@ -352,7 +352,7 @@ fn snapshot_aborts_compaction_and_collection_of_old_state() {
 
 /// A crash at any later point leaves some of the old files and some of the received ones.
 #[test]
-fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
+fn discarded_state_stays_absent_until_a_snapshot_is_installed() {
     let leader = Leader::new(large_state());
     let (dir, checkpoints) = create();
     let mut old = state_after([put("old", &[1; 3000])]);
@@ -365,22 +365,23 @@ fn discarded_state_stays_a_placeholder_until_a_snapshot_is_installed() {
     assert_eq!(written.meta(), position);
     assert!(file_names(dir.path()).len() > 1, "a view holds the values");
 
-    let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert!(loaded.is_discarded && loaded.keys.is_empty());
-    assert_eq!(loaded.snapshot_meta(), position);
+    drop(checkpoints);
+    let (checkpoints, loaded) = reopen_any(dir.path()).unwrap();
+    assert!(loaded.is_none());
+    assert_eq!(checkpoints.last_position().meta(), position);
     assert_eq!(file_names(dir.path()), ["manifest-discarded"]);
     let marker = fs::read(discard::path(dir.path())).unwrap();
     drop(old);
 
     std::mem::forget(leader.transfer(&checkpoints));
-    let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert!(loaded.is_discarded);
+    drop(checkpoints);
+    let (checkpoints, loaded) = reopen_any(dir.path()).unwrap();
+    assert!(loaded.is_none());
     leader.install_in(&checkpoints);
     assert_only_live_files(&checkpoints);
 
     fs::write(discard::path(dir.path()), marker).unwrap();
     let (checkpoints, loaded) = restart(checkpoints, &dir);
-    assert!(!loaded.is_discarded);
     assert_same_state(&loaded, &leader.state);
     assert_only_live_files(&checkpoints);
 }
@@ -413,4 +414,44 @@ fn indexes_survive_collection_transfer_and_restart() {
         let page = state.index_range("t/:by:a", &RangeRequest::new(KeyRange::all())).unwrap();
         assert_eq!(page.records.iter().filter(|it| it.1.read_uncached().is_ok()).count(), 299);
     }
+}
+
+#[test]
+fn verification_on_disk_finds_a_lost_value() {
+    let leader = Leader::new(large_state());
+    let (dir, checkpoints) = create();
+    let (files, mut incoming) = leader.begin(&checkpoints);
+    let bytes = missing_bytes(&files, &incoming);
+    store(&mut incoming, &bytes).unwrap();
+    let staged = checkpoints.stage(incoming).unwrap();
+    checkpoints.verify_staged(&staged).unwrap();
+    let damage = |value: u8| {
+        let paths = file_names(dir.path()).into_iter().map(|name| dir.path().join(name));
+        for path in paths.filter(|path| path.to_str().unwrap().contains("values-")) {
+            let mut bytes = fs::read(&path).unwrap();
+            if let Some(at) = bytes.windows(2000).position(|window| window == [value; 2000]) {
+                bytes[at + 1000] = 0;
+                fs::write(&path, bytes).unwrap();
+            }
+        }
+        let error = checkpoints.verify_staged(&staged).unwrap_err().to_string();
+        (checkpoints.unreadable_values(&staged, |_, _| true).unwrap().len(), error)
+    };
+    let (current, error) = damage(1);
+    assert!(current == 0 && error.contains("history"), "{current}: {error}");
+    let (current, error) = damage(2);
+    assert!(current == 1 && error.contains("\"a\""), "{current}: {error}");
+}
+
+#[test]
+fn reloaded_state_owns_the_value_files() {
+    let Leader { state, checkpoints, dir } = Leader::new(large_state());
+    let old_files = state.history.log.files();
+    let mut reloaded = State::from_checkpointed(&checkpoints.reload().unwrap());
+    assert_same_state(&reloaded, &state);
+    // A collection that was planned before must not take a file from the reloaded state.
+    assert!(!checkpoints.replace_value_files(&old_files[..1], None).unwrap());
+    drop((state, old_files));
+    checkpoints.save_after(&mut reloaded, put("b", &[3; 2000]));
+    assert_same_state(&restart(checkpoints, &dir).1, &reloaded);
 }

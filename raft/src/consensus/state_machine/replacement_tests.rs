@@ -1,0 +1,111 @@
+//! The replacement of a state that does not fit in memory twice.
+
+use std::ops::RangeInclusive;
+
+use hearthdb_state::types::raft::LogId;
+use hearthdb_storage::checkpoint::incoming::StagedCheckpoint;
+use hearthdb_storage::spare::SpareFiles;
+use openraft::RaftSnapshotBuilder;
+use openraft::storage::{RaftLogStorageExt, RaftStateMachine};
+use tempfile::TempDir;
+use tokio::sync::{oneshot, watch};
+
+use super::replacement::Replacer;
+use super::storage_tests::{open_storage, stage};
+use super::*;
+use crate::testing::fixtures::{plain, put};
+
+struct Node {
+    machine: StateMachine,
+    dir: TempDir,
+}
+
+impl Node {
+    /// Returns a node whose values consist of `byte`, with a checkpoint at its last entry.
+    async fn with_checkpoint(last_index: u64, byte: u8) -> Self {
+        let dir = TempDir::new().unwrap();
+        let mut node = Self { machine: open_storage(dir.path()).1, dir };
+        node.commit(0..=last_index, byte).await;
+        node.machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        node
+    }
+
+    async fn commit(&mut self, indexes: RangeInclusive<u64>, byte: u8) {
+        let entries = Vec::from_iter(indexes.map(|index| {
+            let command = plain(&put(&format!("k{index}"), &[byte; 2000])).with_clock(index);
+            let payload = EntryPayload::Normal(command.into());
+            Entry { log_id: LogId::new_term_index(1, index), payload }
+        }));
+        self.machine.log.blocking_append(entries.clone()).await.unwrap();
+        let entries = entries.into_iter().map(|entry| Ok((entry, None)));
+        self.machine.apply(futures_util::stream::iter(entries)).await.unwrap();
+    }
+
+    fn stage_from(&self, source: &Self) -> StagedCheckpoint {
+        stage(source.machine.checkpoints.pin(), &self.machine.checkpoints).unwrap()
+    }
+
+    /// Swaps in `staged`, and commits entries 7 to 9 while the state is unloaded.
+    async fn swap(&mut self, staged: StagedCheckpoint) -> io::Result<()> {
+        let replacer = Arc::new(Replacer {
+            live: self.machine.handle.clone(),
+            log: self.machine.log.clone(),
+            checkpoints: Arc::clone(&self.machine.checkpoints),
+            watches: Arc::clone(&self.machine.watches),
+            spares: SpareFiles::new(self.dir.path()),
+            second_state_bytes_max: 0,
+            scrub_request: Arc::default(),
+            failure: watch::Sender::new(None),
+            turn: Default::default(),
+        });
+        let ((loaded, is_loaded), (resume, may_resume)) = (oneshot::channel(), oneshot::channel());
+        let swapper = Arc::clone(&replacer);
+        let install = async move |received| {
+            loaded.send(()).unwrap();
+            may_resume.await.unwrap();
+            swapper.swap(received).await
+        };
+        let meanwhile = async {
+            is_loaded.await.unwrap();
+            assert!(self.machine.handle.view().is_none());
+            self.commit(7..=9, 1).await;
+            assert!(self.machine.handle.freeze().unwrap().is_none());
+            resume.send(()).unwrap();
+        };
+        tokio::join!(replacer.replace(staged, install), meanwhile).0
+    }
+
+    /// Checks the state, and that a checkpoint of it opens.
+    async fn assert_has_all_entries(mut self) {
+        self.machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        let live = self.machine.handle.view().unwrap();
+        drop(self.machine);
+        for view in [live, open_storage(self.dir.path()).1.handle.view().unwrap()] {
+            for index in 0..=9 {
+                let record = view.pin(format!("k{index}").as_bytes()).unwrap();
+                assert_eq!(record.read_uncached().unwrap()[..], [1; 2000]);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn skipped_entries_are_replayed_on_the_new_state() {
+    let mut node = Node::with_checkpoint(2, 1).await;
+    node.commit(3..=6, 1).await;
+    let staged = node.stage_from(&Node::with_checkpoint(4, 1).await);
+    node.swap(staged).await.unwrap();
+    assert_eq!(node.machine.checkpoints.last_position().index(), 4);
+    node.assert_has_all_entries().await;
+}
+
+#[tokio::test]
+async fn failure_returns_to_the_own_files() {
+    let mut node = Node::with_checkpoint(2, 1).await;
+    node.commit(3..=6, 1).await;
+    let staged = node.stage_from(&Node::with_checkpoint(4, 2).await);
+    let error = node.swap(staged).await.unwrap_err();
+    assert!(error.to_string().contains("differs"), "{error}");
+    assert_eq!(node.machine.checkpoints.last_position().index(), 2);
+    node.assert_has_all_entries().await;
+}
