@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 /// Start of the name of every value file.
@@ -108,6 +109,30 @@ pub fn files_of_type(directory: &Path, file_type: FileType) -> io::Result<BTreeM
 /// See [`list_files`].
 pub fn value_files(directory: &Path) -> io::Result<BTreeMap<PathBuf, u64>> {
     files_of_type(directory, FileType::Values)
+}
+
+/// Returns the value file in `directory` that contains `text`, and the offset of the text.
+///
+/// # Errors
+/// Fails if the directory cannot be listed.
+pub fn find_in_values(directory: &Path, text: &str) -> io::Result<Option<(PathBuf, u64)>> {
+    Ok(value_files(directory)?.into_keys().find_map(|path| {
+        // The file may have been replaced meanwhile.
+        let bytes = fs::read(&path).ok()?;
+        let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes())?;
+        Some((path, offset as u64))
+    }))
+}
+
+/// Durably changes the first byte of `text` in the value files in `directory`.
+///
+/// # Errors
+/// Fails if no file contains `text`, or it cannot be written.
+pub fn damage_values(directory: &Path, text: &str) -> io::Result<()> {
+    let (path, offset) = find_in_values(directory, text)?.ok_or(io::ErrorKind::NotFound)?;
+    let file = fs::OpenOptions::new().write(true).open(path)?;
+    file.write_all_at(b"#", offset)?;
+    file.sync_data()
 }
 
 /// Returns the directory in which the node in `data_dir` collects the files of a snapshot. It

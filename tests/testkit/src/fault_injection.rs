@@ -15,7 +15,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use crate::data_files::VALUE_FILE_PREFIX;
+use crate::data_files::{VALUE_FILE_PREFIX, damage_values};
 use crate::http::{Client, Outcome};
 use crate::ledger::Customers;
 use crate::overwrites::Overwrites;
@@ -39,8 +39,12 @@ pub const FREQUENT_CHECKPOINT_FLAGS: [&str; 4] = [
     "--history-bytes-max=4MiB",
 ];
 
-/// Makes a node discard its state before it loads a snapshot, as a large one does.
+/// Makes a node unload its state before it loads another, as a large one does.
 pub const ONE_STATE_FLAG: &str = "--storage-second-state-bytes-max=0";
+
+/// Times within which a change is usually in a checkpoint, and a repair has usually begun.
+const CHECKPOINT_WAIT: Duration = Duration::from_millis(500);
+const REPAIR_WAIT: Duration = Duration::from_secs(3);
 
 const WRITERS_PER_NODE: usize = 2;
 /// Timeout for each wait, long enough for a busy machine.
@@ -61,6 +65,8 @@ pub enum Phase {
     Compaction,
     /// Under load, while a lagging node receives or installs a snapshot.
     Snapshot,
+    /// Under load, while a node replaces its damaged history. A second node is killed at that moment.
+    Repair,
     /// While idle, a few seconds after the last write.
     Idle,
     /// While nodes restart after a previous fault.
@@ -162,9 +168,12 @@ impl Trial {
         }
         let name = char::from(b'a' + u8::try_from(self.rounds)?).to_string();
         self.rounds += 1;
-        let writes =
-            Workload::start_with_mix(WriteMix::Varied, &self.clients, WRITERS_PER_NODE, &name);
-        self.overwrites.start();
+        // Large values would have the damage compacted before it is repaired.
+        let mix = if injection.phase == Phase::Repair { WriteMix::Small } else { WriteMix::Varied };
+        let writes = Workload::start_with_mix(mix, &self.clients, WRITERS_PER_NODE, &name);
+        if injection.phase != Phase::Repair {
+            self.overwrites.start();
+        }
         let has_orders = injection.phase != Phase::Idle;
         let customers = has_orders.then(|| Customers::start(&self.cluster, &name)).flatten();
         if let Some(customers) = &customers
@@ -176,6 +185,15 @@ impl Trial {
         let reached = self.reach_phase(injection, writes).await;
         let (writes, target_node) = reached.with_context(|| format!("reach {injection}"))?;
         self.apply_fault(injection, target_node)?;
+        if let (Phase::Repair, FaultTarget::One, Some(writes)) =
+            (injection.phase, injection.target, &writes)
+        {
+            let [second, third] = [1, 2].map(|step| (target_node + step) % self.clients.len());
+            self.cluster.kill(second)?;
+            self.cluster.restart(target_node).await.context("restart the repairing node")?;
+            let served = writes.wait_acknowledged(&[target_node, third], 3).await;
+            served.context("write without the second node")?;
+        }
 
         self.cluster.restart_all().await.context("restart the cluster")?;
         if let Some(writes) = writes {
@@ -229,7 +247,7 @@ impl Trial {
                 self.sleep_random(0..2000).await;
             }
             Phase::Load => self.sleep_random(0..100).await,
-            Phase::Checkpoint | Phase::Collection | Phase::Compaction => {
+            Phase::Checkpoint | Phase::Collection | Phase::Compaction | Phase::Repair => {
                 self.stall_in_phase(node, injection.phase).await?;
             }
             Phase::Snapshot => {
@@ -303,6 +321,7 @@ impl Trial {
             Phase::Collection => ("collect", VALUE_FILE_PREFIX, 7),
             Phase::Compaction => ("compaction", "", 12),
             Phase::Snapshot => ("", ".part", 40),
+            Phase::Repair => ("repair", "", 16),
             _ => ("checkpoint", "", 8),
         };
         let trigger = Trigger { thread, first_file, steps: self.rng.random_range(0..steps) };
@@ -314,10 +333,36 @@ impl Trial {
         let step = wait::until(WAIT_TIMEOUT, "the disk stalls", async || {
             disk.take_interrupted_step().ok_or_else(|| format!("{trigger:?} has not fired"))
         });
-        let step = step.await;
+        let step = tokio::select! {
+            step = step => step,
+            never = self.damage_history(node), if phase == Phase::Repair => never,
+        };
         disk.set_trigger(None);
         self.interrupted_step = Some(step?);
         Ok(())
+    }
+
+    /// Damages changes on `node` and has it read them, until one is found before it is compacted.
+    async fn damage_history(&self, node: usize) -> ! {
+        let (client, data_dir) = (&self.clients[node], &self.cluster.node(node).data_dir);
+        let key = format!("damaged-{}", self.rounds);
+        let attempt = async || {
+            let marker = format!("marker-{:016x}", rand::random::<u64>());
+            for value in [marker.clone(), String::new()] {
+                client.request_ok(&format!("PUT /v1/kv/{key}"), value).await?;
+            }
+            // A file is complete once the checkpoint after its last change has been written.
+            tokio::time::sleep(CHECKPOINT_WAIT).await;
+            let directory = data_dir.clone();
+            // The thread stays blocked if the disk stalls meanwhile.
+            tokio::task::spawn_blocking(move || damage_values(&directory, &marker)).await??;
+            client.get(&format!("v1/changes?prefix={key}")).await
+        };
+        loop {
+            // A node refuses requests while it repairs earlier damage.
+            let pause = if attempt().await.is_ok() { REPAIR_WAIT } else { CHECKPOINT_WAIT };
+            tokio::time::sleep(pause).await;
+        }
     }
 
     /// Sleeps for a random duration to vary the timing of the fault, since the worst case is

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::fault_injection::ONE_STATE_FLAG;
 use hearthdb_testkit::http::Client;
 use hearthdb_testkit::overwrites::Overwrites;
 use hearthdb_testkit::{Cluster, Options};
@@ -276,10 +277,43 @@ async fn history_is_replaced_without_memory_for_a_second_state() {
         damage(cluster.node(damaged), "the damaged key");
         let log = || read_log(cluster.node(damaged));
         wait_until("the repair", async || log().contains("replaced the damaged history")).await;
-        assert_contains(&log(), ["a second copy does not fit in memory"]);
+        assert_contains(&log(), ["a second one does not fit in memory"]);
         assert!(find(cluster.node(damaged), "the damaged key").is_some());
         assert_eq!(cluster.client(damaged).metric(DAMAGE_METRIC).await.unwrap(), 0);
     }
     cluster.wait_replicas_equal().await.unwrap();
     hearth(&cluster, "cluster verify").expect_code(0);
+}
+
+/// The sources have damage that they do not know of, in a change that only the repairing node can read.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repair_of_a_full_node_keeps_the_last_copy_of_a_change() {
+    let mut cluster = start_cluster(
+        Options::stable_leader().flags([ONE_STATE_FLAG, "--storage-checkpoint-interval=200ms"]),
+    )
+    .await;
+    let client = cluster.client(0).patient();
+    let mut revision = 0;
+    for (key, value) in [("first-file", ""), ("users/ann", "precious")] {
+        client.assert_put(key, value).await;
+        revision = client.revision().await.unwrap();
+        client.send_ok(&format!("DELETE /v1/kv/{key}"), "").await;
+        cluster.wait_converged().await.unwrap();
+        cluster.wait_checkpointed(WAIT_TIMEOUT).await.unwrap();
+    }
+    damage(cluster.node(0), "precious");
+    damage(cluster.node(1), "precious");
+    damage(cluster.node(2), "first-file");
+    // A read would ask the other members, and so reveal their damage to them.
+    cluster.add_flag(2, "--storage-scrub-interval=1s");
+    cluster.kill(2).unwrap();
+    cluster.restart(2).await.unwrap();
+    let repairing = cluster.client(2).patient();
+    let log = || read_log(cluster.node(2));
+    // The attempt fails, unless the node can use its own copy of the file that the others lack.
+    let outcomes = ["failed to fetch", "replaced the damaged history"];
+    wait_until("an attempt has ended", async || outcomes.iter().any(|it| log().contains(it))).await;
+    assert!(find(cluster.node(2), "precious").is_some());
+    let past = repairing.get(&format!("v1/kv/users/ann?revision={revision}")).await.unwrap();
+    assert_eq!(past.text(), "precious");
 }

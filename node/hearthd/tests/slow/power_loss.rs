@@ -255,10 +255,11 @@ async fn acknowledged_writes_survive_power_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: mounts a FUSE file system"]
-async fn node_that_discards_its_state_for_a_snapshot_survives_power_loss() {
+async fn node_that_unloads_its_state_survives_power_loss() {
     let injections = [
         (Phase::Snapshot, Loss::Dirents, FaultTarget::One),
         (Phase::Snapshot, Loss::All, FaultTarget::All),
+        (Phase::Repair, Loss::Dirents, FaultTarget::One),
     ];
     lose_power(&[ONE_STATE_FLAG], &injections).await;
 }

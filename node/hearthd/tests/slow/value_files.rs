@@ -8,7 +8,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
-use hearthdb_testkit::data_files::value_files;
+use hearthdb_testkit::data_files::{damage_values, find_in_values};
 use hearthdb_testkit::fault_injection::ONE_STATE_FLAG;
 use hearthdb_testkit::workload::VALUE_BYTES_MAX;
 use hearthdb_testkit::{Cluster, Node, Options};
@@ -45,21 +45,12 @@ pub(crate) fn value_of(key: &str) -> String {
 
 /// Returns the value file of `node` that contains `text`, and the offset of the text.
 pub(crate) fn find(node: &Node, text: &str) -> Option<(PathBuf, u64)> {
-    let mut files = value_files(&node.data_dir).unwrap().into_keys();
-    files.find_map(|path| {
-        // The file may have been replaced meanwhile.
-        let bytes = fs::read(&path).ok()?;
-        let mut windows = bytes.windows(text.len());
-        let offset = windows.position(|window| window == text.as_bytes())?;
-        Some((path, offset as u64))
-    })
+    find_in_values(&node.data_dir, text).unwrap()
 }
 
 /// Changes the first byte of `text` in the value files of `node`.
 pub(crate) fn damage(node: &Node, text: &str) {
-    let (path, offset) = find(node, text).unwrap();
-    let file = fs::OpenOptions::new().write(true).open(path).unwrap();
-    file.write_all_at(b"#", offset).unwrap();
+    damage_values(&node.data_dir, text).unwrap();
 }
 
 /// Starts a cluster that does not scrub, sets each of `keys` in turn, and stops all nodes. They write
@@ -244,7 +235,7 @@ async fn snapshot_does_not_replace_the_last_copy_of_a_value() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_state_is_not_discarded_with_the_last_copy_of_a_value() {
+async fn large_state_is_not_replaced_with_the_last_copy_of_a_value() {
     let mut cluster = stopped_cluster_with(3, &["k"]).await;
     cluster.add_flag(2, ONE_STATE_FLAG);
     send_snapshot_that_lacks_a_value(cluster).await;
@@ -298,13 +289,13 @@ async fn replay_fetches_values_from_members_that_are_starting_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
+async fn blocked_leader_hands_over_its_last_copies_and_takes_a_checkpoint() {
     let mut cluster = stopped_cluster_with(3, &["k", "only"]).await;
     damage(cluster.node(2), "<k>");
     for i in 0..3 {
         cluster.add_flag(i, STABLE_LEADER_FLAGS[0]);
         cluster.add_flag(i, STABLE_LEADER_FLAGS[1]);
-        // Only a discarded state makes the leader hand over.
+        // Only the replacement of its state makes the leader hand over.
         cluster.add_flag(i, "--storage-stall-timeout=1h");
     }
     cluster.spawn(0).unwrap();
@@ -330,7 +321,7 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
     damage(cluster.node(0), "<only>");
     damage(cluster.node(1), "<only>");
     cluster.spawn(0).unwrap();
-    wait_for_text(&cluster.node(2).log, "because the state was discarded").await;
+    wait_for_text(&cluster.node(2).log, "replaced the damaged state").await;
     let client = &cluster.node(2).client;
     wait_until("the node is current", async || {
         let value = client.get_key_local("k").await;
@@ -341,7 +332,7 @@ async fn blocked_leader_hands_over_its_last_copies_and_takes_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
+async fn blocked_nodes_keep_their_state_unless_a_member_is_ahead() {
     let mut cluster = stopped_cluster_with(3, &["k"]).await;
     cluster.restart_all().await.unwrap();
     let admin = cluster.node(0).client.patient();
@@ -354,10 +345,11 @@ async fn blocked_nodes_keep_their_state_unless_a_majority_is_ahead() {
     for node in cluster.nodes() {
         wait_for_text(&node.log, "no other member has a copy").await;
     }
-    // A node considers a discard every 2 s.
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    // A node asks for a checkpoint twice a second.
+    tokio::time::sleep(Duration::from_secs(3)).await;
     for node in cluster.nodes() {
         assert!(node.data_dir.join("state/manifest").exists());
+        assert!(!read_log(node).contains("unloaded this node's state"));
     }
 }
 

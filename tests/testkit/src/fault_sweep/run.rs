@@ -22,7 +22,7 @@ use crate::ledger::{self, Order, Receipt};
 use crate::process::{self, Process, log_tail};
 use crate::{Cluster, Options, binary, wait};
 
-/// The index of the only voter.
+/// The index of the first voter.
 pub(super) const LEADER: usize = 0;
 /// Makes a checkpoint follow each write.
 pub(super) const CHECKPOINT_FLAG: &str = "--storage-checkpoint-interval=100ms";
@@ -43,7 +43,7 @@ const CORRUPTION_MESSAGE: &str = "the data on disk is corrupt";
 /// Keys and their values.
 pub(super) type Values = BTreeMap<String, String>;
 
-/// A cluster with one voter, and the values that it has acknowledged.
+/// A cluster that starts with one voter, and the values that it has acknowledged.
 pub(super) struct Run {
     pub(super) cluster: Cluster,
     pub(super) injector: Injector,
@@ -90,6 +90,11 @@ impl Run {
     pub(super) fn add_learner(&mut self) -> Result<usize> {
         let flags = [&FLAGS[..], &["--cluster-role=learner"]].concat();
         self.cluster.add_node("n2", &flags)
+    }
+
+    /// Prepares a node with further `flags`, which becomes a voter when it has joined.
+    pub(super) fn add_voter(&mut self, name: &str, flags: &[&str]) -> Result<usize> {
+        self.cluster.add_node(name, &[&FLAGS[..], flags].concat())
     }
 
     /// Starts `node`, and waits until it is ready and has written a checkpoint.

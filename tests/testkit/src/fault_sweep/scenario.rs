@@ -11,7 +11,9 @@ use super::Outcome;
 use super::injector::{Call, Fault};
 use super::run::{CHECKPOINT_FLAG, LEADER, Run, Values};
 use crate::cli;
-use crate::data_files::{FileType, copy_directory, files_of_type, list_files};
+use crate::data_files::{
+    FileType, copy_directory, damage_values, files_of_type, find_in_values, list_files,
+};
 use crate::fault_injection::ONE_STATE_FLAG;
 use crate::http::{Client, Write};
 
@@ -49,8 +51,10 @@ pub enum Stage {
     Join,
     /// A lagging node replaces its data with a snapshot.
     SnapshotInstall,
-    /// The same on a node that has no memory for both, and discards its data first.
+    /// The same on a node that has no memory for both, and unloads its state first.
     SnapshotOverLargeState,
+    /// Such a node replaces its damaged history. A second voter is killed when the call fails.
+    Repair,
     /// A node writes a scheduled backup and deletes the previous one.
     ScheduledBackup,
     /// `hearth backup save` writes a backup.
@@ -72,8 +76,9 @@ impl Stage {
             Self::Compaction => ("write", "base-"),
             Self::LogRotation => ("remove", ".wal"),
             Self::SnapshotSend => ("read", "journal-"),
-            Self::Join | Self::SnapshotInstall => ("write", "incoming/"),
-            Self::SnapshotOverLargeState => ("remove", "manifest-discarded"),
+            Self::Join | Self::SnapshotInstall | Self::SnapshotOverLargeState | Self::Repair => {
+                ("write", "incoming/")
+            }
             Self::ScheduledBackup => ("remove", ".backup"),
             Self::Backup => ("sync", "saved"),
             Self::Restore => ("write", "values-"),
@@ -293,6 +298,7 @@ impl Scenario {
                 run.start_target(learner).await?;
                 return Ok(learner);
             }
+            Stage::Repair => return repair_history(run).await,
             Stage::ScheduledBackup => write_scheduled_backup(run).await?,
             Stage::Backup => {
                 run.start(LEADER).await?;
@@ -322,6 +328,44 @@ impl Scenario {
         }
         Ok(LEADER)
     }
+}
+
+/// Has one of three voters repair its history, while the other two lose a node. Returns the first.
+async fn repair_history(run: &mut Run) -> Result<usize> {
+    const DAMAGED_KEY: &str = "damaged/";
+    run.start(LEADER).await?;
+    let second = run.add_voter("n2", &[])?;
+    run.start(second).await?;
+    let target = run.add_voter("n3", &[ONE_STATE_FLAG, "--storage-scrub-interval=1s"])?;
+    run.start_target(target).await?;
+    let has_three_voters = async |client: &Client| {
+        let status = client.get_json("v1/cluster").await?;
+        let members = status["members"].as_array().context("no members")?;
+        ensure!(members.iter().filter(|it| it["role"] == "voter").count() == 3, "{status}");
+        Ok(())
+    };
+    run.retry(LEADER, "there are three voters", has_three_voters).await?;
+    run.put(DAMAGED_KEY, 1, SMALL_BYTES).await?;
+    run.wait_checkpoint(target).await?;
+
+    let (data_dir, injector) = (run.cluster.node(target).data_dir.clone(), run.injector.clone());
+    damage_values(&data_dir, DAMAGED_KEY)?;
+    injector.set_active(true);
+    let is_repaired = async |client: &Client| {
+        ensure!(find_in_values(&data_dir, DAMAGED_KEY)?.is_some(), "the change is damaged");
+        ensure!(client.metric("hearth_history_damaged_revision").await? == 0, "it is not live");
+        Ok(())
+    };
+    let has_failed = async |client: &Client| match injector.has_injected() {
+        true => Ok(()),
+        false => is_repaired(client).await,
+    };
+    run.retry(target, "the call has failed", has_failed).await?;
+    run.cluster.kill(second)?;
+    run.put("without-second/", 1, LARGE_BYTES).await?;
+    run.retry(target, "the history is repaired", is_repaired).await?;
+    run.start(second).await?;
+    Ok(target)
 }
 
 /// Starts the leader as the target of the fault, but excludes the calls of its startup.
