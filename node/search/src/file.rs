@@ -289,7 +289,12 @@ pub(crate) fn find(
 
 /// Reads the whole file. SQLite has no checksums, but this compares each of its indexes with its table.
 pub(crate) fn verify(connection: &Connection) -> anyhow::Result<()> {
-    let result: String = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+    // FTS5 checks the list of segments that this connection has cached, and only a read of its table
+    // refreshes that list. The transaction keeps it current until the check ends.
+    let transaction = connection.unchecked_transaction()?;
+    transaction.query_row("SELECT rowid FROM words LIMIT 1", [], |_| Ok(())).optional()?;
+    let result: String =
+        transaction.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
     ensure!(result == "ok", "its file is damaged: {result}");
     Ok(())
 }
@@ -342,4 +347,25 @@ fn overlapping_readers_do_not_let_the_log_grow() {
     }
     drop(running);
     reading.join().unwrap();
+}
+
+#[test]
+fn a_used_connection_tells_later_writes_from_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let definition = Definition { table: String::new(), fields: &["text"], scope_field: None };
+    let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
+    writer.commit(None).unwrap();
+    let reader = open_reader(directory.path()).unwrap();
+    verify(&reader).unwrap();
+    // The deletes leave an empty table, whose read returns no row.
+    for json in [Some(Bytes::from(r#"{"text":"raft"}"#)), None, Some(r#"{"text":"log"}"#.into())] {
+        for key in ["a", "b", "c"] {
+            writer.write(&[(key.into(), json.clone())]).unwrap();
+            writer.commit(Some(1)).unwrap();
+            verify(&reader).unwrap();
+        }
+    }
+    writer.connection.execute_batch("UPDATE words_content SET c0 = 'other'").unwrap();
+    let error = verify(&reader).unwrap_err().to_string();
+    assert!(error.contains("its file is damaged"), "{error}");
 }
