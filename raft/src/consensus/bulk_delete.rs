@@ -1,18 +1,23 @@
-//! The leader's check that a delete fits in memory.
+//! The leader's check that a delete of ranges is applied quickly, and fits in memory.
 //!
-//! Until a command has been applied, each key that it deletes takes more memory than before: about three
-//! times as much for a small row. Every member applies the command, so all would run out at once.
+//! A command is applied in one piece, and all later ones wait for it. Until then, each key that it deletes
+//! also takes more memory than before: about three times as much for a small row. Every member applies the
+//! command, so all would stall or run out at once.
+//!
+//! Named keys and the keys of a session have their own limits, so their deletion is never refused.
 
 use std::sync::Arc;
 
 use hearthdb_io::threads::blocking::in_place;
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::command::key::KeyRange;
-use hearthdb_state::command::op::{Op, PREFIX_KEYS_MAX, TxnOp};
+use hearthdb_state::command::op::{Op, PREFIX_KEYS_MAX, Txn, TxnOp};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::memory::deletion_memory_bytes;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+/// Maximum number of rows and index entries that the ranges of one command delete. Each takes up to 2 µs.
+const ENTRIES_MAX: u64 = 300_000;
 /// The memory that a delete may always take. It holds [`PREFIX_KEYS_MAX`] typical rows.
 const SPARE_BYTES_MIN: u64 = 64 << 20;
 /// A delete that needs more memory is *large*. Only one of those is in progress at a time.
@@ -22,20 +27,33 @@ pub(super) const SMALL_BYTES_MAX: u64 = SPARE_BYTES_MIN / 4;
 pub(super) type LargeDeleteLock = Arc<Mutex<()>>;
 pub(super) type LargeDeleteGuard = OwnedMutexGuard<()>;
 
-/// Returns the ranges of several keys that `op` may delete.
+/// Returns the ranges of several keys that `op` may delete, in order and without their overlaps.
 pub(super) fn ranges(op: &Op) -> Vec<KeyRange> {
+    let mut ranges = match op {
+        Op::DeletePrefix { prefix } => return vec![KeyRange::prefix(prefix)],
+        Op::Txn(txn) => Vec::from_iter(txn.all_ops().into_iter().filter_map(deleted_range)),
+        _ => return Vec::new(),
+    };
+    ranges.sort_by_key(|range| &range.start);
+    let mut merged = Vec::<KeyRange>::new();
+    for range in ranges {
+        match merged.last_mut().filter(|last| last.contains(&range.start)) {
+            Some(last) => last.end = last.end.take().zip(range.end.clone()).map(|(a, b)| a.max(b)),
+            None => merged.push(range.clone()),
+        }
+    }
+    merged
+}
+
+fn deleted_range(op: &TxnOp) -> Option<&KeyRange> {
     match op {
-        Op::DeletePrefix { prefix } => vec![KeyRange::prefix(prefix)],
-        Op::Txn(txn) => Vec::from_iter(txn.all_ops().into_iter().filter_map(|op| match op {
-            TxnOp::DeleteRange { range, .. } if !range.is_single() => Some(range.clone()),
-            _ => None,
-        })),
-        _ => Vec::new(),
+        TxnOp::DeleteRange { range, .. } if !range.is_single() && !range.is_empty() => Some(range),
+        _ => None,
     }
 }
 
 /// Returns the memory that deleting the [`ranges`] of `op` from `state` needs, in bytes. Fails if that is
-/// more than `spare_bytes`.
+/// more than `spare_bytes`, or if `op` may delete more than [`ENTRIES_MAX`] rows and index entries.
 pub(super) fn check(
     state: &State,
     op: &Op,
@@ -49,31 +67,99 @@ pub(super) fn check(
         return Ok(0);
     }
     let spare_bytes = spare_bytes.max(SPARE_BYTES_MIN);
-    let count_fitting = || {
-        let mut bytes = 0;
+    let count_fitting = |entries_max: u64| {
+        let (mut bytes, mut entries) = (0, 0);
         let records = ranges.iter().flat_map(|range| state.client_keys(range));
         let fitting = records.take_while(|record| {
             bytes += deletion_memory_bytes(record);
-            bytes <= spare_bytes
+            entries += 1 + record.terms().count() as u64;
+            bytes <= spare_bytes && entries <= entries_max
         });
         (fitting.count() as u64, bytes)
     };
-    let (fitting, bytes) = if is_large { in_place(count_fitting) } else { count_fitting() };
+    let count = || match (count_fitting(ENTRIES_MAX), op) {
+        // The ranges are those of all branches, and only one branch runs.
+        ((fitting, _), Op::Txn(txn))
+            if fitting < keys && entries_bound(state, txn) <= ENTRIES_MAX =>
+        {
+            count_fitting(u64::MAX)
+        }
+        (counted, _) => counted,
+    };
+    let (fitting, bytes) = if is_large { in_place(count) } else { count() };
     if fitting == keys {
         return Ok(bytes);
     }
+    let cause = match bytes > spare_bytes {
+        true => format!("needs more than the {} MiB of memory that are free", spare_bytes >> 20),
+        false => format!("exceeds the limit of {ENTRIES_MAX} rows and index entries together"),
+    };
     let reason = format!(
-        "deleting {keys} keys at once needs more than the {} MiB of memory that are free. Delete at \
-         most {fitting} at a time, as `hearth kv delete --prefix --paged` does",
-        spare_bytes >> 20
+        "deleting {keys} keys at once {cause}. Delete at most {fitting} at a time, as \
+         `hearth kv delete --prefix --paged` does"
     );
     Err(InvalidCommand::new("range", reason))
+}
+
+/// Returns an upper bound on the rows and index entries in the ranges that one run of `txn` deletes.
+fn entries_bound(state: &State, txn: &Txn) -> u64 {
+    let of_range = |range: &KeyRange| {
+        let tables = state.indexes.iter().map(|index| KeyRange::prefix(index.definition.prefix()));
+        let parts = tables.map(|table| table.intersect(range)).filter(|part| !part.is_empty());
+        parts.chain([range.clone()]).map(|part| state.count_client_keys(&part)).sum()
+    };
+    let of_op = |op: &TxnOp| match op {
+        TxnOp::Txn(nested) => entries_bound(state, nested),
+        _ => deleted_range(op).map_or(0, of_range),
+    };
+    let of_branch = |ops: &[TxnOp]| ops.iter().map(of_op).sum::<u64>();
+    of_branch(&txn.then).max(of_branch(&txn.or_else))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::testing::fixtures::{put, state_after, txn_of};
+    use crate::testing::fixtures::{apply_next, put, state_after, txn_of, txn_put};
+
+    #[test]
+    fn rows_and_index_entries_are_limited_together() {
+        // With seven indexes, 37,500 rows reach the limit.
+        let key = |number: u64| format!("t/{number:05}");
+        let create = |field| Op::CreateIndex { name: format!("t/:by:{field}") };
+        let mut state = state_after("abcdefg".chars().map(create));
+        let row = br#"{"a":1,"b":1,"c":1,"d":1,"e":1,"f":1,"g":1}"#;
+        for first in (0..38_000).step_by(1000) {
+            apply_next(&mut state, txn_of((first..first + 1000).map(|it| txn_put(key(it), row))));
+        }
+        let delete = |start, end| TxnOp::DeleteRange {
+            range: KeyRange { start: key(start).into(), end: Some(key(end).into()) },
+            return_previous: false,
+        };
+        let either = |then, or_else| Txn { conditions: Vec::new(), then, or_else };
+        let (low, high) = (|| delete(0, 19_000), || delete(19_000, 38_000));
+        let named = (0..38_000).map(|number| TxnOp::Delete { key: key(number).into() });
+        let cases = [
+            (txn_of([delete(0, 37_500)]), true),
+            (txn_of([delete(0, 37_501)]), false),
+            (Op::DeletePrefix { prefix: "t/".into() }, false),
+            (txn_of([high(), low()]), false),
+            (txn_of([delete(9, 37_500), low(), delete(5, 9), delete(99_999, 0)]), true),
+            (txn_of([delete(0, 30_000), delete(5, 9), high()]), false),
+            (Op::Txn(either(vec![low()], vec![high()])), true),
+            (Op::Txn(either(vec![low()], vec![low(), high()])), false),
+            (txn_of([TxnOp::Txn(either(vec![low()], vec![high()]))]), true),
+            (txn_of([low(), TxnOp::Txn(either(Vec::new(), vec![high()]))]), false),
+            (txn_of(named), true),
+            (Op::end_session(1), true),
+        ];
+        for (case, (op, is_accepted)) in cases.into_iter().enumerate() {
+            let refusal = check(&state, &op, &ranges(&op), u64::MAX).err().map(|it| it.to_string());
+            assert_eq!(refusal.is_none(), is_accepted, "case {case}: {refusal:?}");
+            for text in ["limit of 300000", "at most 37500 at a time", "--paged"] {
+                assert!(refusal.as_ref().is_none_or(|it| it.contains(text)), "{refusal:?}");
+            }
+        }
+    }
 
     #[test]
     fn refusal_names_a_number_of_keys_that_fits() {

@@ -137,8 +137,9 @@ impl Delete {
                 last_revision: result.revision,
             }),
             Err(error) if error.has_code(Code::PrefixTooLarge) => Err(Failure::Failed(format!(
-                "nothing was deleted: {prefix:?} has more than the {TRANSACTION_DELETED_KEYS_MAX} keys \
-                 that can be deleted atomically. Pass --paged"
+                "nothing was deleted: {prefix:?} has more keys than can be deleted atomically: \
+                 {TRANSACTION_DELETED_KEYS_MAX}, or fewer if they are long or have over two indexes. \
+                 Pass --paged"
             ))),
             Err(error) => Err(error.into()),
         }

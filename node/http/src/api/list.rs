@@ -354,8 +354,8 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
     };
     let too_large = |keys_max: u64| {
         let detail = format!(
-            "prefix: {prefix:?} matches more than {keys_max} keys. Delete them in parts, using \
-             longer prefixes"
+            "prefix: {prefix:?} matches more than {keys_max} keys. Delete them in pages, as \
+             `hearth kv delete --prefix --paged` does"
         );
         Problem::new(Code::PrefixTooLarge, detail)
     };

@@ -241,6 +241,10 @@ impl From<WriteError> for Problem {
                 (Code::IdempotencyFull, Some(Limit::IdempotencyBytes))
             }
             WriteError::OutcomeUnknown { .. } => (Code::OutcomeUnknown, None),
+            // The leader's limits on a range delete.
+            WriteError::Invalid(text) if text.starts_with("range: ") => {
+                (Code::PrefixTooLarge, None)
+            }
             WriteError::Invalid(_) => (Code::InvalidBody, None),
         };
         let mut problem = Self { limit, ..Self::new(code, error.to_string()) };
