@@ -7,6 +7,7 @@ use hearthdb_io::storage_error::is_corruption;
 use hearthdb_state::command::op::Txn;
 use hearthdb_state::command::query::RangeQuery;
 use hearthdb_state::command::reply::Reply;
+use hearthdb_state::mvcc::query::{QueryLimits, QueryPage, read_query};
 use hearthdb_state::mvcc::range::{self, RangePage, RangeRequest};
 use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::View;
@@ -61,9 +62,7 @@ impl RaftStore {
         self.scan(is_quick, move || range::read_page(&view, &request)).await
     }
 
-    /// Runs `query` on `view`. The page always has a count. It ends with the entry at which its
-    /// size reaches `bytes_max`, counting keys, values unless `keys_only` is set, and
-    /// [`ENTRY_OVERHEAD_BYTES`](hearthdb_state::command::query::ENTRY_OVERHEAD_BYTES). The values are not read.
+    /// Runs `query` on `view`, within `limits`. The values are not read.
     ///
     /// # Errors
     /// Like [`RaftStore::range`], except that the oldest readable revision is
@@ -72,13 +71,13 @@ impl RaftStore {
         &self,
         view: View,
         query: RangeQuery,
-        bytes_max: usize,
-    ) -> Result<RangePage, ReadError> {
+        limits: QueryLimits,
+    ) -> Result<QueryPage, ReadError> {
         let is_current = check_revision(&view, query.revision, view.oldest_complete_revision())?;
         let is_short = query.limit == 0 || query.limit <= QUICK_KEYS_MAX && query.is_plain();
         let is_small = || view.keys.count_created(&query.range, u64::MAX) <= QUICK_KEYS_MAX;
         let is_quick = is_current && (is_short || query.range.is_single() || is_small());
-        self.scan(is_quick, move || range::read_query(&view, &query, bytes_max)).await
+        self.scan(is_quick, move || read_query(&view, &query, limits)).await
     }
 
     /// Runs a [read-only](Txn::is_read_only) transaction on `view`, without a log entry. It can

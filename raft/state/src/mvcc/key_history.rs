@@ -1,5 +1,6 @@
 //! Lists the changes of one key, across its deletions.
 
+use std::cmp::Reverse;
 use std::io;
 
 use crate::command::key::{Key, KeyRange};
@@ -44,7 +45,15 @@ pub fn key_history(
     // A key that has existed throughout was not deleted, and reading that may take many files.
     if state.get(key).is_none_or(|record| record.created_revision() > oldest) {
         let query = DeletionQuery::new(KeyRange::single(key), before, oldest + 1..=u64::MAX);
-        state.history.visit_deletions(query, |deletion, _| deletions.push(deletion))?;
+        // A lock's key may have been deleted millions of times. Up to two of these deletions follow `before`.
+        let needed = limit.saturating_add(2);
+        state.history.visit_deletions(query, |deletion, _| {
+            deletions.push(deletion);
+            if deletions.len() / 2 > needed {
+                deletions.sort_unstable_by_key(|deletion| Reverse(deletion.revision));
+                deletions.truncate(needed);
+            }
+        })?;
     }
     deletions.sort_unstable_by_key(|deletion| deletion.revision);
     let (mut reader, mut changes) = (ChangeReader::new(log), Vec::new());

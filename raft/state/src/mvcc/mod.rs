@@ -18,6 +18,7 @@ pub mod changes;
 mod index_range;
 pub mod key_history;
 pub(crate) mod prefix_index;
+pub mod query;
 pub mod range;
 pub mod replica;
 pub mod transactions;

@@ -3,18 +3,25 @@
 //! With a [`Rollup`], a listing consists of entries: keys, and common prefixes that each stand for
 //! all keys that begin with them. Entries are ordered by name, and the keys of a common prefix are
 //! skipped with one seek.
+//!
+//! The keys that have been deleted since a past revision may be far more than fit in memory. Such a
+//! range is therefore read in consecutive parts, each with its own [`Snapshot`].
 
 use std::cmp::Ordering;
 use std::io;
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::query::RangeQuery;
 use crate::mvcc::changes::{ChangeReader, fetch_record};
 use crate::state::contents::State;
 use crate::state::deletion_summary::DeletionSummaryV1;
-use crate::state::query::Selection;
 use crate::state::record::{PinnedRecord, Record};
+use crate::value_log::Deletion;
 use crate::value_log::deletions::DeletionQuery;
+
+/// Maximum memory of the deleted keys in a [`Snapshot`].
+const DELETED_BYTES_MAX: usize = 4 << 20;
+/// The memory of such a key, besides its name.
+const DELETED_KEY_BYTES: usize = 64;
 
 /// A request for one page of keys. Internal keys are never listed or counted.
 #[derive(Debug, Clone)]
@@ -126,7 +133,7 @@ pub struct RangePage {
 }
 
 /// The place to find a key's record at the requested revision.
-enum Source<'a> {
+pub(super) enum Source<'a> {
     Current(&'a Record),
     /// The key changed later. Its chain of changes starts at this address.
     History(u64),
@@ -134,54 +141,98 @@ enum Source<'a> {
 
 type Keys<'a> = Box<dyn Iterator<Item = (&'a [u8], Source<'a>)> + 'a>;
 
-/// The keys of a state at one of its revisions.
-struct Snapshot<'a> {
+/// The keys in a range of a state, at one of its revisions.
+pub(super) struct Snapshot<'a> {
     state: &'a State,
     revision: u64,
+    range: KeyRange,
     /// The keys that have been deleted since, in order, with the addresses of their deletions. `None`
     /// if the tombstones in memory have them all.
     deleted: Option<Vec<(Key, u64)>>,
 }
 
+/// Returns the query for the keys in `range` that have been deleted since `revision`, unless the
+/// tombstones in memory have them all.
+fn evicted_deletions(state: &State, range: &KeyRange, revision: u64) -> Option<DeletionQuery> {
+    let history = &state.history;
+    let has_survived = |record: &Record| record.created_revision() <= revision;
+    let is_in_memory = revision == state.revision()
+        || history.has_tombstones_after(revision) && history.log.lost_revision() <= revision
+        || range.is_single() && state.get(&range.start).is_some_and(has_survived);
+    (!is_in_memory).then(|| DeletionQuery::new(range.clone(), revision, revision + 1..=u64::MAX))
+}
+
 impl<'a> Snapshot<'a> {
-    /// Prepares reads within `range`. Blocks on disk I/O if deletions since `revision` were evicted.
-    fn new(state: &'a State, range: &KeyRange, revision: u64) -> io::Result<Self> {
-        Self::of_first_keys(state, range, revision, usize::MAX, false)
+    /// Returns snapshots of consecutive parts of `range`, from its end if `reverse`. The caller
+    /// expects to read `keys_max` keys. Blocks on disk I/O if deletions since `revision` were evicted.
+    pub(super) fn parts(
+        state: &'a State,
+        range: KeyRange,
+        revision: u64,
+        keys_max: usize,
+        reverse: bool,
+    ) -> impl Iterator<Item = io::Result<Self>> {
+        let mut rest = Some(range);
+        std::iter::from_fn(move || {
+            let range = rest.take()?;
+            let part = Self::first_part(state, &range, revision, keys_max.max(1), reverse);
+            if let Ok(Self { range: covered, .. }) = &part
+                && *covered != range
+            {
+                rest = match reverse {
+                    true => Some(range.before(&covered.start)),
+                    false => covered.end.clone().map(|start| KeyRange { start, ..range }),
+                };
+            }
+            Some(part)
+        })
     }
 
-    /// Like [`Snapshot::new`], for a caller that reads only the first `keys_max` keys, or the last
-    /// ones if `reverse`.
-    fn of_first_keys(
+    fn first_part(
         state: &'a State,
         range: &KeyRange,
         revision: u64,
         keys_max: usize,
         reverse: bool,
     ) -> io::Result<Self> {
-        let history = &state.history;
-        let has_survived = |record: &Record| record.created_revision() <= revision;
-        if revision == state.revision()
-            || history.has_tombstones_after(revision) && history.log.lost_revision() <= revision
-            || range.is_single() && state.get(&range.start).is_some_and(has_survived)
-        {
-            return Ok(Self { state, revision, deleted: None });
-        }
-        let query = DeletionQuery::new(range.clone(), revision, revision + 1..=u64::MAX);
-        let mut deleted = Vec::new();
-        history.visit_deletions(DeletionQuery { reverse, ..query }, |deletion, range| {
+        let mut covered = range.clone();
+        let Some(query) = evicted_deletions(state, range, revision) else {
+            return Ok(Self { state, revision, range: covered, deleted: None });
+        };
+        let bytes_max = if crate::has_small_sizes() { 4096 } else { DELETED_BYTES_MAX };
+        let (mut deleted, mut bytes) = (Vec::new(), 0);
+        state.history.visit_deletions(DeletionQuery { reverse, ..query }, |deletion, range| {
             if !deletion.key.is_internal() {
+                bytes += DELETED_KEY_BYTES + deletion.key.len();
                 deleted.push((deletion.key, deletion.address));
             }
-            // Trim at twice the size, and narrow the range so that later blocks are skipped.
-            if deleted.len() / 2 > keys_max {
+            // Keep the first half, and narrow the range so that later blocks are skipped.
+            let kept = deleted.len() / 2;
+            if kept >= keys_max || kept > 0 && bytes > bytes_max {
                 deleted.sort_unstable_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
-                let (surplus, _) = &deleted[keys_max];
-                *range = if reverse { range.after(surplus) } else { range.before(surplus) };
-                deleted.truncate(keys_max);
+                let (surplus, _) = &deleted[kept];
+                covered = if reverse { range.after(surplus) } else { range.before(surplus) };
+                range.clone_from(&covered);
+                deleted.truncate(kept);
+                bytes = deleted.iter().map(|(key, _)| DELETED_KEY_BYTES + key.len()).sum();
             }
         })?;
         deleted.sort_unstable();
-        Ok(Self { state, revision, deleted: Some(deleted) })
+        Ok(Self { state, revision, range: covered, deleted: Some(deleted) })
+    }
+
+    /// Returns the keys, without the internal ones.
+    pub(super) fn keys(&self, reverse: bool) -> Keys<'_> {
+        keys_at(self, &self.range, reverse, None)
+    }
+
+    /// Counts the keys in `range`, which must lie within that of the snapshot.
+    fn count(&self, range: &KeyRange) -> u64 {
+        if self.revision == self.state.revision() {
+            return self.state.count_client_keys(range);
+        }
+        let deleted = deleted_keys(self, range, false).count();
+        count_surviving(self.state, range, self.revision) + deleted as u64
     }
 }
 
@@ -192,113 +243,123 @@ impl<'a> Snapshot<'a> {
 pub fn read_page(state: &State, request: &RangeRequest) -> io::Result<RangePage> {
     let revision = request.revision.unwrap_or(state.revision());
     assert!((state.compacted_revision()..=state.revision()).contains(&revision));
-    let needed = if request.count { request.range.clone() } else { request.remaining_range() };
-    let is_plain = !request.count && request.offset == 0 && request.rollup.is_none();
+    let (rest, mut offset) = seek_offset(state, request, revision)?;
+    let rollup = request.rollup.as_ref();
+    let is_plain = offset == 0 && rollup.is_none();
     // One more key tells whether another page follows.
     let keys_max = if is_plain { request.limit.saturating_add(1) } else { usize::MAX };
-    let snapshot = Snapshot::of_first_keys(state, &needed, revision, keys_max, request.reverse)?;
-    let (mut keys, rollup) = (page_keys(&snapshot, request), request.rollup.as_ref());
-    let count = |range: &KeyRange| count_at(&snapshot, range);
     let mut record_of = record_reader(state, revision);
     let (mut records, mut prefixes, mut bytes) = (Vec::new(), Vec::new(), 0);
-    while records.len() + prefixes.len() < request.limit
-        && (records.len() + prefixes.len() == 0 || bytes < request.bytes_max)
-        && let Some((key, source)) = keys.next()
-    {
-        if let Some(prefix) = rollup.and_then(|rollup| rollup.common_prefix(key)) {
-            let range = request.range.intersect(&KeyRange::prefix(prefix));
-            bytes += prefix.len();
-            prefixes.push(CommonPrefix {
-                prefix: prefix.into(),
-                count: request.count.then(|| count(&range)),
-            });
-            continue;
+    let (mut last_prefix, mut has_more) = (None::<Key>, false);
+    'parts: for snapshot in Snapshot::parts(state, rest, revision, keys_max, request.reverse) {
+        let snapshot = snapshot?;
+        for (key, source) in keys_at(&snapshot, &snapshot.range, request.reverse, rollup) {
+            let prefix = rollup.and_then(|rollup| rollup.common_prefix(key)).map(Key::from);
+            // A common prefix may continue from the previous part.
+            if prefix.is_some() && prefix == last_prefix {
+                continue;
+            }
+            last_prefix.clone_from(&prefix);
+            if offset > 0 {
+                offset -= 1;
+                continue;
+            }
+            let entries = records.len() + prefixes.len();
+            if entries >= request.limit || entries > 0 && bytes >= request.bytes_max {
+                has_more = true;
+                break 'parts;
+            }
+            if let Some(prefix) = prefix {
+                bytes += prefix.len();
+                prefixes.push(CommonPrefix { prefix, count: None });
+                continue;
+            }
+            let record = record_of(key, source)?;
+            bytes += key.len() + record.content_type().len();
+            if request.count_values {
+                bytes += record.value_bytes();
+            }
+            records.push((key.into(), PinnedRecord::new(record, &state.history.log)));
         }
-        let record = record_of(key, source)?;
-        bytes += key.len() + record.content_type().len();
-        if request.count_values {
-            bytes += record.value_bytes();
-        }
-        records.push((key.into(), PinnedRecord::new(record, &state.history.log)));
     }
-    Ok(RangePage {
-        revision,
-        records,
-        prefixes,
-        has_more: keys.next().is_some(),
-        count: request.count.then(|| count(&request.range)),
-    })
+    let count = match request.count {
+        false => None,
+        true if prefixes.is_empty() => Some(count_at(state, &request.range, revision)?),
+        true => Some(count_with_prefixes(state, &request.range, revision, &mut prefixes)?),
+    };
+    Ok(RangePage { revision, records, prefixes, has_more, count })
 }
 
-/// Returns the keys of the entries that follow the request's `after` and `offset`.
-fn page_keys<'a>(snapshot: &'a Snapshot<'_>, request: &'a RangeRequest) -> Keys<'a> {
-    let Snapshot { state, revision, .. } = *snapshot;
+/// Returns the range of the entries that follow the request's `after`, and the number of them that are
+/// still to be skipped. That is 0 if the index can find the request's `offset`.
+fn seek_offset(
+    state: &State,
+    request: &RangeRequest,
+    revision: u64,
+) -> io::Result<(KeyRange, u64)> {
     let (rest, &RangeRequest { offset, reverse, .. }) = (request.remaining_range(), request);
-    let keys = |range: &_| keys_at(snapshot, range, reverse, request.rollup.as_ref());
-    if offset == 0 {
-        return keys(&rest);
+    if offset == 0 || request.rollup.is_some() {
+        return Ok((rest, offset));
     }
-    let count = count_at(snapshot, &rest);
-    if request.rollup.is_some() || !state.is_unchanged(&rest, revision, count) {
-        return Box::new(keys(&rest).skip(usize::try_from(offset).unwrap_or(usize::MAX)));
+    let count = count_at(state, &rest, revision)?;
+    if !state.is_unchanged(&rest, revision, count) {
+        return Ok((rest, offset));
     }
     let last_skipped = if reverse { count.saturating_sub(offset) } else { offset - 1 };
-    match state.keys.key_at(&rest.without_internal_keys(), last_skipped) {
-        Some(key) if reverse => keys(&rest.before(key)),
-        Some(key) => keys(&rest.after(key)),
-        None => Box::new(std::iter::empty()),
-    }
+    let rest = match state.keys.key_at(&rest.without_internal_keys(), last_skipped) {
+        Some(key) if reverse => rest.before(key),
+        Some(key) => rest.after(key),
+        None => rest.before(Key::default()),
+    };
+    Ok((rest, 0))
 }
 
-/// Reads the first page of `query`, and counts its range. See [`read_page`].
-pub fn read_query(state: &State, query: &RangeQuery, bytes_max: usize) -> io::Result<RangePage> {
-    let revision = query.revision.unwrap_or(state.revision());
-    assert!((state.compacted_revision()..=state.revision()).contains(&revision));
-    let mut selection = Selection::new(query, bytes_max);
-    let mut record_of = record_reader(state, revision);
-    let snapshot = Snapshot::new(state, &query.range, revision)?;
-    let mut keys = keys_at(&snapshot, &query.range, selection.is_descending(), None);
-    while !selection.is_complete()
-        && let Some((key, source)) = keys.next()
-    {
-        match source {
-            Source::Current(record) => selection.offer(record),
-            source => selection.offer(&record_of(key, source)?),
+/// Counts the keys that were in `range` at `revision`, without the internal ones.
+pub(super) fn count_at(state: &State, range: &KeyRange, revision: u64) -> io::Result<u64> {
+    let Some(query) = evicted_deletions(state, range, revision) else {
+        return Ok(Snapshot { state, revision, range: range.clone(), deleted: None }.count(range));
+    };
+    let mut count = count_surviving(state, range, revision);
+    let add =
+        |deletion: Deletion, _: &mut KeyRange| count += u64::from(!deletion.key.is_internal());
+    state.history.visit_deletions(query, add)?;
+    Ok(count)
+}
+
+/// Like [`count_at`], and also sets the counts of `prefixes`.
+fn count_with_prefixes(
+    state: &State,
+    range: &KeyRange,
+    revision: u64,
+    prefixes: &mut [CommonPrefix],
+) -> io::Result<u64> {
+    let mut total = 0;
+    for snapshot in Snapshot::parts(state, range.clone(), revision, usize::MAX, false) {
+        let snapshot = snapshot?;
+        total += snapshot.count(&snapshot.range);
+        for CommonPrefix { prefix, count } in &mut *prefixes {
+            let part = snapshot.range.intersect(&KeyRange::prefix(prefix));
+            *count.get_or_insert(0) += snapshot.count(&part);
         }
     }
-    let pin = |record: Record| (record.key().into(), PinnedRecord::new(record, &state.history.log));
-    Ok(RangePage {
-        revision,
-        has_more: selection.has_more(),
-        records: selection.into_entries().map(pin).collect(),
-        prefixes: Vec::new(),
-        count: Some(count_at(&snapshot, &query.range)),
-    })
+    Ok(total)
 }
 
-/// Counts the keys that [`keys_at`] would return without a rollup.
-fn count_at(snapshot: &Snapshot<'_>, range: &KeyRange) -> u64 {
-    let Snapshot { state, revision, .. } = *snapshot;
-    if range.is_single() {
-        return keys_at(snapshot, range, false, None).count() as u64;
-    }
-    let (created_max, deleted) = if revision == state.revision() {
-        (u64::MAX, 0)
-    } else {
-        (revision, deleted_keys(snapshot, range, false).count())
-    };
-    let surviving = |part| state.keys.count_created(&part, created_max);
-    let [low, high] = range.without_internal_keys().map(surviving);
-    (low + high + deleted) as u64
+fn count_surviving(state: &State, range: &KeyRange, revision: u64) -> u64 {
+    let count = |part| state.keys.count_created(&part, revision) as u64;
+    range.without_internal_keys().into_iter().map(count).sum()
 }
 
 /// Returns the sum of the hashes of all keys at `revision`, which must be readable.
 pub fn hash_keys(state: &State, revision: u64) -> io::Result<u64> {
     let mut record_of = record_reader(state, revision);
-    let snapshot = Snapshot::new(state, &KeyRange::all(), revision)?;
-    keys_at(&snapshot, &KeyRange::all(), false, None).try_fold(0, |sum: u64, (key, source)| {
-        Ok(sum.wrapping_add(record_of(key, source)?.hash_without_terms()))
-    })
+    let mut sum = 0_u64;
+    for snapshot in Snapshot::parts(state, KeyRange::all(), revision, usize::MAX, false) {
+        for (key, source) in snapshot?.keys(false) {
+            sum = sum.wrapping_add(record_of(key, source)?.hash_without_terms());
+        }
+    }
+    Ok(sum)
 }
 
 /// Returns whether it is certain that no key in `range` changed between revision `after` and the
@@ -309,18 +370,19 @@ pub fn was_quiet(state: &State, range: &KeyRange, after: u64) -> io::Result<bool
         return Ok(false);
     }
     let (mut record_of, mut has_key) = (record_reader(state, revision), false);
-    let snapshot = Snapshot::new(state, range, revision)?;
-    for (key, source) in keys_at(&snapshot, range, false, None) {
-        if record_of(key, source)?.revision > after {
-            return Ok(false);
+    for snapshot in Snapshot::parts(state, range.clone(), revision, usize::MAX, false) {
+        for (key, source) in snapshot?.keys(false) {
+            if record_of(key, source)?.revision > after {
+                return Ok(false);
+            }
+            has_key = true;
         }
-        has_key = true;
     }
     Ok(has_key && range.is_single() || !summary.may_have_deletion(range, after))
 }
 
 /// Returns a function that reads the record that a key had at `revision`.
-fn record_reader(
+pub(super) fn record_reader(
     state: &State,
     revision: u64,
 ) -> impl FnMut(&[u8], Source<'_>) -> io::Result<Record> {
@@ -339,9 +401,9 @@ fn record_reader(
 
 /// Returns the record that `key` had at the retained `revision`, without asking other members.
 pub(super) fn local_record(state: &State, key: &Key, revision: u64) -> io::Result<Option<Record>> {
-    let range = KeyRange::single(key);
-    let snapshot = Snapshot::new(state, &range, revision)?;
-    match keys_at(&snapshot, &range, false, None).next() {
+    let snapshot =
+        Snapshot::first_part(state, &KeyRange::single(key), revision, usize::MAX, false)?;
+    match snapshot.keys(false).next() {
         None => Ok(None),
         Some((_, Source::Current(record))) => Ok(Some(record.clone())),
         Some((_, Source::History(address))) => {

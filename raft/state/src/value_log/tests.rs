@@ -659,6 +659,54 @@ fn pages_of_an_evicted_revision_have_every_deleted_key() {
 }
 
 #[test]
+fn an_evicted_revision_is_read_in_parts_with_the_same_results() {
+    use crate::command::query::{RangeQuery, SortKey};
+    use crate::mvcc::query::{QueryLimits, read_query};
+    use crate::mvcc::range::{Rollup, hash_keys};
+
+    // Each folder spans several parts.
+    let name = |number: usize| format!("{}/{number:03}{}", number % 3, "/".repeat(number % 2));
+    let mut keys = Vec::from_iter((0..500).map(name));
+    keys.shuffle(&mut StdRng::seed_from_u64(seed()));
+    let original = state_after(keys.iter().map(|key| put(key, b"v")));
+    let disk = Disk::new();
+    let (evicted, revision) = state_with_evicted_deletions(&disk, &keys);
+    assert_eq!(hash_keys(&evicted, revision).unwrap(), hash_keys(&original, revision).unwrap());
+    for reverse in [false, true] {
+        for (prefix, delimiter, offset) in
+            [("", "", 333), ("", "/", 0), ("", "/", 1), ("1/", "/", 0)]
+        {
+            let request = RangeRequest {
+                rollup: Rollup::new(prefix.as_bytes(), delimiter.as_bytes()),
+                revision: Some(revision),
+                offset,
+                limit: 150,
+                reverse,
+                count: true,
+                ..RangeRequest::new(KeyRange::prefix(prefix))
+            };
+            let read = |state| {
+                let page = read_page(state, &request).unwrap();
+                let keys = Vec::from_iter(page.records.into_iter().map(|(key, _)| key));
+                (keys, page.prefixes, page.has_more, page.count)
+            };
+            assert_eq!(read(&evicted), read(&original), "{request:?}");
+        }
+        for sort_by in [SortKey::Key, SortKey::Revision] {
+            let all = RangeQuery::new(KeyRange::all());
+            let query =
+                RangeQuery { revision: Some(revision), sort_by, reverse, limit: 400, ..all };
+            let read = |state| {
+                let page = read_query(state, &query, QueryLimits::of_result(usize::MAX)).unwrap();
+                let keys = Vec::from_iter(page.records.iter().map(|record| record.key().to_vec()));
+                (keys, page.has_more, page.count)
+            };
+            assert_eq!(read(&evicted), read(&original), "{query:?}");
+        }
+    }
+}
+
+#[test]
 fn read_of_an_evicted_revision_skips_the_deletions_of_other_keys() {
     let disk = Disk::new();
     let keys = Vec::from_iter((0..200).map(|number| format!("k/{number:04}")));

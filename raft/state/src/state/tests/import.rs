@@ -7,7 +7,8 @@ use crate::command::key::KeyRange;
 use crate::command::level::{LEVEL_8, LEVEL_9};
 use crate::command::query::{KeyValue, RangeQuery};
 use crate::command::reply::SessionError;
-use crate::mvcc::range::{read_query, was_quiet};
+use crate::mvcc::query::{QueryLimits, read_query};
+use crate::mvcc::range::was_quiet;
 use crate::testing::disk::Disk;
 
 pub(super) fn entry(key: &str, value: &[u8], revision: u64, session: Option<u64>) -> KeyValue {
@@ -44,9 +45,10 @@ fn imported_keys_keep_their_revisions() {
     let query = RangeQuery { revision: Some(502), ..RangeQuery::new(KeyRange::all()) };
     let disk = Disk::new();
     for _ in 0..2 {
-        let records = read_query(&state, &query, usize::MAX).unwrap().records;
-        let read = records.into_iter().map(|(key, record)| KeyValue {
-            key,
+        let records =
+            read_query(&state, &query, QueryLimits::of_result(usize::MAX)).unwrap().records;
+        let read = records.into_iter().map(|record| KeyValue {
+            key: record.key().into(),
             value: record.read_uncached().unwrap(),
             revision: record.revision,
             created_revision: record.created_revision(),

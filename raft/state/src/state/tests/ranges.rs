@@ -13,7 +13,7 @@ use crate::command::query::{
     Comparison, ENTRY_OVERHEAD_BYTES, KeyValue, Operand, Operator, RangeQuery, SortKey,
 };
 use crate::command::reply::{SessionError, TxnReply, TxnResult};
-use crate::mvcc::range::read_query;
+use crate::mvcc::query::{QueryLimits, read_query};
 use crate::state::txn_budget::TxnBudget;
 use crate::testing::disk::Disk;
 
@@ -327,9 +327,9 @@ proptest! {
         let past = RangeQuery { revision: Some(state.revision()), ..query.clone() };
         // First at the current revision, then from the history.
         for _ in 0..2 {
-            let page = read_query(&state, &past, bytes_max).unwrap();
-            prop_assert_eq!((page.has_more, page.count), (has_more(keys.len()), Some(count)));
-            let read: Vec<Key> = page.records.into_iter().map(|(key, _)| key).collect();
+            let page = read_query(&state, &past, QueryLimits::of_result(bytes_max)).unwrap();
+            prop_assert_eq!((page.has_more, page.count), (has_more(keys.len()), count));
+            let read: Vec<Key> = page.records.iter().map(|record| record.key().into()).collect();
             prop_assert_eq!(&read, &keys);
             let later = [txn_put("a", ""), delete_range(KeyRange::all().after("d"), false)];
             apply_next(&mut state, txn_of(later));
