@@ -99,6 +99,8 @@ pub(super) struct Call {
     pub(super) requires_leader: bool,
     /// Memory for the next response.
     reservation: Mutex<Option<Reservation>>,
+    /// The view whose rows the next response keeps in memory.
+    view: Mutex<Option<View>>,
 }
 
 impl Deref for Call {
@@ -123,6 +125,7 @@ impl Call {
             certificate: None,
             requires_leader,
             reservation: Mutex::default(),
+            view: Mutex::default(),
         }
     }
 
@@ -227,6 +230,16 @@ impl Call {
     /// Takes the memory from [`Call::hold`].
     pub(super) fn take_reservation(&self) -> Option<Reservation> {
         self.reservation.lock().take()
+    }
+
+    /// Lets the node abort the next response if the rows that change in `view` take too much memory.
+    pub(super) fn keep_view(&self, view: Option<View>) {
+        *self.view.lock() = view;
+    }
+
+    /// Takes the view from [`Call::keep_view`].
+    pub(super) fn take_view(&self) -> Option<View> {
+        self.view.lock().take()
     }
 
     /// Ties the memory from [`Call::hold`] to an encoded response, and releases any excess.

@@ -20,6 +20,7 @@ use hearthdb_raft::WatchError;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::command::op::{Op, Precondition};
 use hearthdb_state::command::query::{RangeQuery, SortKey};
+use hearthdb_state::mvcc::query::QueryLimits;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::event::Change;
 use hearthdb_state::state::policy::Action;
@@ -258,7 +259,9 @@ async fn find(
         created_revisions: 0..=before.map_or(u64::MAX, |revision| revision - 1),
         keys_only: true,
     };
-    Ok(call.store().await?.query(view, query, usize::MAX).await?.records.pop())
+    let mut page =
+        call.store().await?.query(view, query, QueryLimits::of_result(usize::MAX)).await?;
+    Ok(page.records.pop().map(|record| (record.key().into(), record)))
 }
 
 /// Returns a linearizable view, however long an outage lasts.

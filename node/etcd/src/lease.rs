@@ -22,6 +22,7 @@ use hearthdb_state::state::sessions::Session;
 
 use crate::call::Call;
 use crate::error::{Error, EtcdError};
+use crate::kv::read::UNRESERVED_BYTES_MAX;
 
 /// A shorter TTL is raised to this one, as in etcd with its default election timeout.
 const TTL_SECONDS_MIN: i64 = 2;
@@ -145,8 +146,16 @@ pub(super) async fn time_to_live(
     if request.keys && call.session(&view, Action::Read, id)?.is_some() {
         let key_bytes = |key: &[u8]| ITEM_MEMORY_BYTES + KEY_MEMORY_FACTOR * key.len();
         let size_bytes = |view: &State| visible_keys(view, id).map(key_bytes).sum();
+        let (bytes, revision, mut list) = (size_bytes(&view), view.revision(), None);
+        if bytes > UNRESERVED_BYTES_MAX {
+            drop(view);
+            let list = list.insert(call.store().await?.open_list());
+            list.check(bytes, "Omit keys, and find them by their lease in the pages of a Range")?;
+            call.resize_list(list, bytes).await?;
+            view = call.view_at_least(revision).await?;
+        }
         let (newer, reservation) = call.reserve_response(view, size_bytes).await?;
-        call.hold(reservation);
+        call.hold(reservation.with_list(list));
         view = newer;
     }
     let mut response = LeaseTimeToLiveResponse {

@@ -2,7 +2,7 @@
 //! stopped reading. Data that h2 has received can be freed only by closing the connection.
 
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -32,24 +32,40 @@ struct Remainder {
     rest: Pieces,
     /// Time for which the client has not asked for more. `None` while it waits for `rest`.
     stalled_for: Option<Duration>,
+    /// The task that has last asked. If it waits for `rest`, an abort must wake it.
+    waker: Option<Waker>,
 }
 
 /// Splits the `parts` of a message of `call`. Ends with an error if they had to be dropped.
 pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
-    let remainder =
-        Remainder { current: Bytes::new(), rest: parts, stalled_for: Some(Duration::ZERO) };
+    let remainder = Remainder {
+        current: Bytes::new(),
+        rest: parts,
+        stalled_for: Some(Duration::ZERO),
+        waker: None,
+    };
     let remainder = Arc::new(Mutex::new(remainder));
     let (watched, write_timeout) = (Arc::downgrade(&remainder), call.listener.write_timeout);
     let (node, connection) = (Arc::clone(&call.node), call.connection.clone());
+    let mut view = call.take_view();
     tokio::spawn(async move {
+        let mut held_view = None;
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
-            let Some(remainder) = watched.upgrade() else { return };
+            let (Some(remainder), store) = (watched.upgrade(), node.store.get()) else { return };
+            // Measuring a held view takes a scan, which a quick response is not worth.
+            held_view = held_view.or_else(|| Some(store?.hold_view(view.take()?)));
             let mut remainder = remainder.lock();
+            if let Some(Err(error)) = held_view.as_ref().map(|view| view.check()) {
+                return remainder.abort(format!("the range was {error}"));
+            }
             let Some(stalled_for) = remainder.stalled_for else { continue };
             remainder.stalled_for = Some(stalled_for + CHECK_INTERVAL);
-            let delays_others =
-                || node.store.get().is_some_and(|it| it.buffers.is_short_for_reads());
+            let delays_others = || {
+                store.is_some_and(|it| {
+                    it.buffers.is_short_for_reads() || !is_stream && it.lists.is_short()
+                })
+            };
             let delays_itself = || connection.as_ref().is_some_and(|it| it.is_exhausted());
             if stalled_for >= CONTENDED_STALL_MAX && delays_others()
                 || stalled_for >= write_timeout && delays_itself()
@@ -58,14 +74,10 @@ pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
                 if is_stream {
                     node.streams.record_write_timeout();
                 }
-                let message = format!(
+                return remainder.abort(format!(
                     "the response was not read for {stalled_for:?}, and its memory is needed. Read \
                      faster, or raise http.buffer_bytes_max"
-                );
-                remainder.current = Bytes::new();
-                remainder.rest =
-                    stream::iter([Err(Error::new(Code::Unavailable, message))]).boxed();
-                return;
+                ));
             }
         }
     });
@@ -73,8 +85,15 @@ pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
 }
 
 impl Remainder {
+    fn abort(&mut self, message: String) {
+        self.current = Bytes::new();
+        self.rest = stream::iter([Err(Error::new(Code::Unavailable, message))]).boxed();
+        self.waker.take().inspect(Waker::wake_by_ref);
+    }
+
     fn poll_piece(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Error>>> {
         self.stalled_for = None;
+        self.waker = Some(cx.waker().clone());
         while self.current.is_empty() {
             match ready!(self.rest.poll_next_unpin(cx)) {
                 Some(Ok(part)) if (1..=PIECE_BYTES_MAX).contains(&part.len()) => {

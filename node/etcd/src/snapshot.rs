@@ -28,6 +28,8 @@ use crate::convert::{key_value, stored_entry};
 use crate::error::Error;
 
 const QUEUED_PIECES_MAX: usize = 4;
+/// The memory that writing a snapshot takes for each key.
+const KEY_MEMORY_BYTES: usize = 16;
 /// Time for which a client may stop reading. Its view keeps replaced data in memory and on disk.
 const STALL_MAX: Duration = Duration::from_secs(60);
 
@@ -39,6 +41,10 @@ pub(super) async fn save(
     let _waiting = call.store().await?.buffers.join_backlog(call.principal_name(), 0)?;
     call.receive(call.record.started, requests.try_next()).await?;
     let permit = Arc::clone(&call.listener.permits.snapshots).acquire_owned().await;
+    // A snapshot has no paged form, so it only waits for its turn.
+    let store = call.store().await?;
+    let (mut list, keys) = (store.open_list(), store.unchecked_view().keys.len());
+    call.resize_list(&mut list, keys * KEY_MEMORY_BYTES).await?;
     let view = match call.read_view(false, None).await {
         Err(error) if error.is_leaderless() => {
             tracing::warn!("there is no leader, so the etcd snapshot may lack the latest writes");
@@ -46,10 +52,10 @@ pub(super) async fn save(
         }
         view => view?,
     };
-    let view = call.store().await?.hold_view(view);
+    let view = store.hold_view(view);
     let (sender, mut receiver) = mpsc::channel(QUEUED_PIECES_MAX);
     let writer = tokio::task::spawn_blocking(move || {
-        let _permit = permit;
+        let _held = (permit, list);
         let send = async |piece| {
             let stalled = |_| io::Error::other(format!("it was not read for {STALL_MAX:?}"));
             tokio::select! {

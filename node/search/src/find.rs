@@ -15,6 +15,7 @@ use hearthdb_server::request::problem::Problem;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::policy::Action;
+use hearthdb_store::backend::UNRESERVED_BYTES_MAX;
 use hearthdb_store::{Code, Entry, Error, Name, Result, Store};
 use rusqlite::ErrorCode;
 use serde::de::DeserializeOwned;
@@ -124,6 +125,7 @@ impl<T: DeserializeOwned, K: Name> Find<'_, T, K> {
 
         let mut entries = Vec::new();
         let mut result_bytes = 0;
+        let mut memory = self.store.backend()?.list_memory();
         // Only a filter needs the rows that are skipped.
         let unread = if has_filter { 0 } else { self.offset.min(MATCHES_MAX) };
         let mut to_skip = self.offset - unread;
@@ -160,6 +162,9 @@ impl<T: DeserializeOwned, K: Name> Find<'_, T, K> {
             if result_bytes > RESULT_BYTES_MAX {
                 let detail = format!("the page has over {RESULT_BYTES_MAX} bytes. Lower its limit");
                 return Err(Error::new(Code::ResultTooLarge, detail).misuse());
+            }
+            if let Some(memory) = memory.as_mut().filter(|_| result_bytes > UNRESERVED_BYTES_MAX) {
+                memory.hold(result_bytes, "Lower its limit").await?;
             }
             tokio::task::consume_budget().await;
         }

@@ -95,7 +95,7 @@ impl<T, K> Search<T, K> {
     /// | Code | Cause |
     /// |---|---|
     /// | `InvalidParameter` | `text` has over 256 bytes, 16 words, or 4 words or phrases with the same first word; or the page is beyond the best 10,000 matches |
-    /// | `ResultTooLarge` | The rows of the page have over 64 MiB |
+    /// | `ResultTooLarge` | The rows of the page have over 64 MiB, or do not fit in the memory of a small node |
     /// | `Overloaded` | The index took over a second, or other searches kept it busy for the request timeout |
     /// | `IndexUnavailable` | This node's index is being built, lags beyond the request timeout, or has failed |
     /// | `Forbidden` | The principal may not read the whole table |

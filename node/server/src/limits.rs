@@ -42,6 +42,8 @@ pub struct AdmissionLimits {
     pub queue_timeout: Duration,
     /// Maximum memory for request bodies and large responses.
     pub buffer_bytes_max: usize,
+    /// The setting `storage.memory_bytes_max`, from which the memory for lists follows.
+    pub memory_quota_bytes: u64,
     /// Percentage of time (1 to 100) that bulk requests get when they compete with ordinary writes.
     pub bulk_share_percent: u32,
     /// Maximum time that a bulk request waits for its turn.

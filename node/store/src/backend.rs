@@ -27,6 +27,9 @@ use crate::{Code, Entry, Error, Event, Result};
 /// The media type of every value that is put.
 pub const CONTENT_TYPE: &str = "application/json";
 
+/// The memory of a listed row besides its key and value: its entry before and after it is decoded.
+pub const LISTED_ROW_BYTES: usize = 256;
+
 /// The events of a watch, before they are decoded.
 pub type Changes = BoxStream<'static, Result<Event<Bytes>>>;
 
@@ -54,6 +57,10 @@ pub trait Backend: Any + Send + Sync {
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>>;
     /// Reads one page of a range of keys. Only an [`Attempt`] reads indexes.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
+    /// Returns an empty reservation for the rows of a list, if they would be in the memory of a node.
+    fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
+        None
+    }
     /// Applies a write at most once, by resending it with a [`SequencedKey`].
     fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>>;
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
@@ -74,6 +81,19 @@ pub trait Backend: Any + Send + Sync {
         tracing::Span::none()
     }
 }
+
+/// A part of a node's memory for rows that are collected. Dropping it returns the memory.
+pub trait ListMemory: Send + Sync {
+    /// Waits until this holds `bytes` in total. Fails at once with [`Code::ResultTooLarge`] and the
+    /// `remedy` if the node could never spare them.
+    fn hold(&mut self, bytes: usize, remedy: &'static str) -> BoxFuture<'_, Result<()>>;
+    /// Returns the present size of up to `limit` rows of a table, with [`LISTED_ROW_BYTES`] for each. It
+    /// reads no value, ignores the offset, and may stop at a size that [`ListMemory::hold`] refuses.
+    fn measure(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<usize>>;
+}
+
+/// A list or a transaction needs no [`ListMemory`] up to this size, which is that of a stream's page.
+pub const UNRESERVED_BYTES_MAX: usize = 256 * 1024;
 
 /// The runs of a live query.
 pub trait Subscription: Send {
@@ -215,6 +235,10 @@ pub trait Attempt: Send + Sync {
     }
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
+    /// See [`Backend::list_memory`].
+    fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
+        None
+    }
     /// Reads the record of an exactly-once request. The commit then requires that there is none.
     fn once_record(&self, _: &OnceRequest) -> Result<Option<Bytes>> {
         let detail = "Once needs the store of a node, but this route has a remote one. Remove the \

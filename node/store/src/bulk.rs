@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{KeyRange, PageRequest, Progress, Projection};
 use crate::name::decode_name;
+use crate::packed_keys::PackedKeys;
 use crate::transaction::index_scan::index_position;
 use crate::value::canonical;
 use crate::{Code, Error, Key, List, Name, Outcome, Result, Store, Table, Transaction};
@@ -50,7 +51,8 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     ///
     /// # Errors
     /// The first error of `change` or of a transaction ends it. [`Error::rows_done`] has the number of
-    /// rows that were committed before.
+    /// rows that were committed before. It fails with [`Code::ResultTooLarge`], before any change, if even the
+    /// differences between the keys do not fit in the node's memory.
     pub async fn for_each<F>(self, change: F) -> Result<u64>
     where
         T: Serialize + DeserializeOwned,
@@ -58,7 +60,7 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     {
         let prefix_bytes = self.table_prefix.len();
         let mut bulk = self.begin(PAGE_ROWS_MAX).await?;
-        while let Some(page) = bulk.next_page() {
+        while let Some(page) = bulk.next_page().await? {
             let change = change.clone();
             let result = bulk.store.transact_page(async move |tx| {
                 let mut rows = 0;
@@ -83,7 +85,7 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     /// added after its start. It decodes no row.
     pub async fn delete(self) -> Result<u64> {
         let mut bulk = self.begin(DELETED_ROWS_MAX).await?;
-        while let Some(page) = bulk.next_page() {
+        while let Some(page) = bulk.next_page().await? {
             let result = bulk.store.transact_page(async move |tx| {
                 let mut rows = 0;
                 for position in 0..page.keys.len() {
@@ -109,8 +111,8 @@ impl<T, K: Name, O> List<T, K, Store, O> {
         let limit = self.limit;
         let store = self.source.current();
         let keys = store.read_snapshot(async move |tx| tx.scan_keys(request, limit).await).await?;
-        let pages = Pages::new(keys, page_rows_max);
-        Ok(BulkChange { store, filter: Arc::new((range, index)), pages, rows_done: 0 })
+        let pages = Pages::new(Vec::new(), page_rows_max);
+        Ok(BulkChange { store, filter: Arc::new((range, index)), keys, pages, rows_done: 0 })
     }
 }
 
@@ -196,13 +198,21 @@ struct BulkChange {
     store: Store,
     /// The range of the list, and its index if it has one.
     filter: Arc<(KeyRange, Option<IndexDefinition>)>,
+    /// The keys that follow those in `pages`.
+    keys: PackedKeys,
     pages: Pages,
     rows_done: u64,
 }
 
 impl BulkChange {
-    fn next_page(&self) -> Option<BulkPage> {
-        Some(BulkPage { keys: self.pages.current()?.into(), filter: Arc::clone(&self.filter) })
+    async fn next_page(&mut self) -> Result<Option<BulkPage>> {
+        let Pages { keys, start, rows, .. } = &mut self.pages;
+        keys.drain(..std::mem::take(start));
+        let missing = rows.saturating_sub(keys.len());
+        keys.extend(std::iter::from_fn(|| self.keys.pop()).take(missing));
+        self.keys.reserve().await.map_err(|error| error.with_rows_done(self.rows_done))?;
+        let page = self.pages.current();
+        Ok(page.map(|keys| BulkPage { keys: keys.into(), filter: Arc::clone(&self.filter) }))
     }
 
     /// Takes the number of rows that the current page has visited.
@@ -239,8 +249,10 @@ impl BulkPage {
 
 /// Returns whether a transaction was too large, too slow or too contended, and has changed nothing.
 fn may_fit_in_parts(error: &Error) -> bool {
-    matches!(error.code(), Code::BodyTooLarge | Code::PrefixTooLarge | Code::Overloaded)
-        && error.outcome() == Outcome::NotApplied
+    matches!(
+        error.code(),
+        Code::BodyTooLarge | Code::ResultTooLarge | Code::PrefixTooLarge | Code::Overloaded
+    ) && error.outcome() == Outcome::NotApplied
 }
 
 fn whole_key<T>(key: &str) -> Key<T> {

@@ -18,6 +18,7 @@ mod index;
 mod key;
 mod list;
 mod name;
+mod packed_keys;
 #[doc(hidden)]
 pub mod queue;
 mod range;

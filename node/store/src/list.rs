@@ -1,6 +1,7 @@
 //! Lists of a table or an index, from a store or within a transaction.
 
 use std::marker::PhantomData;
+use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -9,11 +10,15 @@ use futures_util::{StreamExt, TryStreamExt};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{KeyRange, PageRequest, Projection};
+use crate::backend::{
+    KeyRange, LISTED_ROW_BYTES, ListMemory, PageRequest, Projection, UNRESERVED_BYTES_MAX,
+};
 use crate::name::{bounded, decode_name, key_text};
 use crate::read::{continue_list, count_of, first_page, page_limit};
 use crate::term::Term;
 use crate::{Argument, Bounds, ByName, ByValue, Entry, Name, Result, Selection, Store, ToName};
+
+const TOO_LARGE_REMEDY: &str = "Read it with `stream()`, or in pages with `limit` and `after`";
 
 impl Store {
     /// Reads a table, in the order of its names. The result is `Vec<Entry<T, K>>`, as of one
@@ -23,7 +28,8 @@ impl Store {
     /// [transaction](Store::transact), so it can read 64 MiB. For more, use a stream.
     ///
     /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if a value is not a `T`,
-    /// or a name is not a `K`.
+    /// or a name is not a `K`. In a node, it fails with [`Code::ResultTooLarge`](crate::Code::ResultTooLarge)
+    /// if the rows cannot fit in the node's memory. Large lists that do fit take turns.
     pub fn list<T, K, O>(&self, rows: impl Into<Selection<T, K, O>>) -> List<T, K, Self, O> {
         List::new(self.clone(), rows.into())
     }
@@ -40,27 +46,76 @@ impl Store {
         };
         stream::once(entries).try_flatten().take(limit)
     }
+
+    /// Collects the entries of a table. Once they exceed a page, it reserves the memory for all.
+    async fn collect(&self, request: PageRequest, limit: usize) -> Result<Listed> {
+        let mut stream = pin!(self.clone().entries(request.clone(), limit));
+        let mut listed = Listed::from(Vec::new());
+        let (mut bytes, mut reserved_bytes) = (0, UNRESERVED_BYTES_MAX);
+        while let Some(entry) = stream.try_next().await? {
+            bytes += LISTED_ROW_BYTES + entry.name.len() + entry.value.len();
+            if bytes > reserved_bytes {
+                reserved_bytes = usize::MAX;
+                listed.memory = listed.memory.or_else(|| self.0.list_memory());
+                if let Some(memory) = &mut listed.memory {
+                    // If rows have shrunk since the list began, this is too little, and is repeated.
+                    let rest = PageRequest { after: Some(entry.name.clone()), ..request.clone() };
+                    let rows = limit - listed.entries.len() - 1;
+                    reserved_bytes = bytes + memory.measure(rest, rows).await?;
+                    memory.hold(reserved_bytes, TOO_LARGE_REMEDY).await?;
+                }
+            }
+            listed.entries.push(entry);
+        }
+        Ok(listed)
+    }
+}
+
+/// Entries whose names are whole keys, and the memory that is reserved for them until they are decoded.
+#[expect(missing_debug_implementations, reason = "a reservation has none")]
+pub struct Listed {
+    entries: Vec<Entry<Bytes>>,
+    memory: Option<Box<dyn ListMemory>>,
+}
+
+impl From<Vec<Entry<Bytes>>> for Listed {
+    fn from(entries: Vec<Entry<Bytes>>) -> Self {
+        Self { entries, memory: None }
+    }
 }
 
 /// A store or a transaction. Other crates cannot name this trait.
 pub trait Source: Send + Sync {
-    /// Returns up to `limit` entries, beginning with those of `request`. Their names are whole keys.
-    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>>;
-    /// Takes the entries that the application has received with their values.
-    fn record_listed(&self, _entries: Vec<Entry<Bytes>>) {}
+    /// Returns up to `limit` entries, beginning with those of `request`.
+    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Listed>>;
+    /// Decodes the entries for the application. Each is freed at once, unless the source needs it.
+    fn decode<R>(
+        &self,
+        entries: Vec<Entry<Bytes>>,
+        decode: impl Fn(&Entry<Bytes>) -> Result<R>,
+    ) -> Result<Vec<R>> {
+        decode_all(entries.into_iter().map(|entry| decode(&entry)))
+    }
     /// Returns the number of keys in the range of `request`.
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>>;
 }
 
+/// Like `collect`, but allocates only once.
+pub(crate) fn decode_all<R>(mut rows: impl ExactSizeIterator<Item = Result<R>>) -> Result<Vec<R>> {
+    let mut decoded = Vec::with_capacity(rows.len());
+    rows.try_for_each(|row| row.map(|row| decoded.push(row)))?;
+    Ok(decoded)
+}
+
 impl Source for Store {
-    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
+    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Listed>> {
         // An index has no history, so only a transaction can read several pages of one state.
         if request.range.index.is_some() {
-            return Box::pin(
-                self.read_snapshot(async move |tx| tx.scan_range(request, limit).await),
-            );
+            return Box::pin(self.read_snapshot(async move |tx| {
+                tx.scan_range(request, limit).await.map(Listed::from)
+            }));
         }
-        Box::pin(self.clone().entries(request, limit).try_collect())
+        Box::pin(self.collect(request, limit))
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
@@ -173,8 +228,8 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
     pub async fn names(self) -> Result<Vec<K>> {
         let request = PageRequest { projection: Projection::Keys, ..self.request? };
         let prefix_bytes = self.table_prefix.len();
-        let entries = self.source.scan(request, self.limit).await?;
-        entries.iter().map(|entry| decode_name(&entry.name, prefix_bytes)).collect()
+        let listed = self.source.scan(request, self.limit).await?;
+        decode_all(listed.entries.into_iter().map(|entry| decode_name(&entry.name, prefix_bytes)))
     }
 
     /// Returns the first entry, if there is one, and reads no other.
@@ -191,13 +246,8 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
     {
         let request = self.request?;
         let prefix_bytes = self.table_prefix.len();
-        let entries = self.source.scan(request, self.limit).await?;
-        let mut rows = Vec::with_capacity(entries.len());
-        let decoded = entries
-            .iter()
-            .try_for_each(|entry| entry.decode(prefix_bytes).map(|row| rows.push(row)));
-        self.source.record_listed(entries);
-        decoded.map(|()| rows)
+        let listed = self.source.scan(request, self.limit).await?;
+        self.source.decode(listed.entries, |entry| entry.decode(prefix_bytes))
     }
 }
 

@@ -17,6 +17,7 @@ use hearthdb_etcd_api::proto::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
     ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
+use hearthdb_model::limits::VALUE_BYTES_MAX;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
@@ -26,7 +27,9 @@ use hearthdb_state::command::query::ENTRY_OVERHEAD_BYTES;
 use hearthdb_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult,
 };
+use hearthdb_state::mvcc::query::QueryLimits;
 use hearthdb_state::state::policy::Action;
+use hearthdb_state::state::record::Record;
 
 use crate::call::Call;
 use crate::convert::entry;
@@ -164,11 +167,22 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
 /// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
 fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usize {
     let Ok(view) = store.unchecked_view() else { return bytes_max };
-    let pairs =
-        summary.returned.iter().flat_map(|(range, limit)| view.client_keys(range).take(*limit));
-    let mut sizes = pairs.map(|it| ENTRY_OVERHEAD_BYTES + it.key().len() + it.value_bytes());
-    let bytes: usize = sizes.by_ref().take(COST_PROBE_KEYS_MAX).sum();
-    if summary.has_past_read || sizes.next().is_some() { bytes_max } else { bytes.min(bytes_max) }
+    let (mut bytes, mut probes) = (0_usize, COST_PROBE_KEYS_MAX);
+    for query in &summary.returned {
+        let is_in_order = query.is_plain() && !query.reverse;
+        let examined_max = if is_in_order || query.limit == 0 { query.limit } else { usize::MAX };
+        let mut records = view.client_keys(&query.range).take(examined_max);
+        let size = |it: &Record| ENTRY_OVERHEAD_BYTES + it.key().len() + it.value_bytes();
+        let mut sizes = Vec::from_iter(records.by_ref().take(probes).map(size));
+        probes -= sizes.len();
+        // Another order or a filter may select the largest pairs, or any that was not examined.
+        sizes.sort_unstable();
+        bytes = bytes.saturating_add(match records.next() {
+            None => sizes.iter().rev().take(query.limit).sum(),
+            Some(_) => query.limit.saturating_mul(VALUE_BYTES_MAX),
+        });
+    }
+    if summary.has_past_read { bytes_max } else { bytes.min(bytes_max) }
 }
 
 /// Runs a transaction, and returns its reply and the store's revision after it.
@@ -206,7 +220,8 @@ async fn past_range(
     let (store, query) = (call.store().await?, request::range_query(request)?);
     let (bytes_max, keys_only, limit) = (LARGE_TXN_READ_BYTES_MAX, query.keys_only, query.limit);
     let view = call.read_view(true, query.revision).await?;
-    let page = store.query(view, query, usize::try_from(bytes_max).unwrap_or_default()).await?;
+    let limits = QueryLimits::of_result(usize::try_from(bytes_max).unwrap_or_default());
+    let page = store.query(view, query, limits).await?;
     let is_cut_off = page.has_more && page.records.len() < limit;
     let mut pairs = UnreadPairs::new(page.records, keys_only).await;
     cursor.past_read_bytes += pairs.encoded_bytes() as u64;
@@ -214,7 +229,7 @@ async fn past_range(
         return Err(txn_error(TxnError::ResultTooLarge { bytes_max }));
     }
     let kvs = pairs.read_batch(store, usize::MAX).await?;
-    Ok(read::response(request, kvs, page.has_more, page.count.unwrap_or(0)))
+    Ok(read::response(request, kvs, page.has_more, page.count))
 }
 
 fn txn_error(reason: TxnError) -> Error {

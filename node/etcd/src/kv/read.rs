@@ -1,4 +1,7 @@
 //! Range reads from a view, within the node's memory budget.
+//!
+//! A range first selects its records, and then reads and encodes their values batch by batch. The list of
+//! a large range is measured before it is built, and needs a [`ListReservation`].
 
 use std::sync::Arc;
 
@@ -12,10 +15,12 @@ use hearthdb_etcd_api::proto::{
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::ResultSize;
+use hearthdb_server::request::list_memory::ListReservation;
 use hearthdb_server::request::pacer::Cost;
+use hearthdb_server::request::problem::Problem;
 use hearthdb_server::runtime::yield_to_consensus;
-use hearthdb_state::command::key::Key;
 use hearthdb_state::command::query::RangeQuery;
+use hearthdb_state::mvcc::query::QueryLimits;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::record::PinnedRecord;
 use prost::{Message, length_delimiter_len};
@@ -30,6 +35,8 @@ const RESPONSE_BYTES_MAX: usize = 2 << 30;
 const SORTED_BYTES_MAX: usize = 128 << 20;
 /// Size of the pairs at which a batch ends. A larger response is read and encoded batch by batch.
 const BATCH_BYTES: usize = 256 * 1024;
+/// Maximum memory of a list that is built without a [`ListReservation`].
+pub(crate) const UNRESERVED_BYTES_MAX: usize = 256 * 1024;
 /// Number of keys that a `RangeStream` selects at a time.
 const PAGE_KEYS_MAX: usize = 8192;
 /// Number of keys that are measured without yielding.
@@ -39,7 +46,7 @@ pub(super) const RESPONSE_MEMORY_FACTOR: usize = 3;
 
 /// The keys of a response, whose values are still to be read.
 pub(crate) struct UnreadPairs {
-    records: std::vec::IntoIter<(Key, PinnedRecord)>,
+    records: std::vec::IntoIter<PinnedRecord>,
     keys_only: bool,
     /// The sizes before any pair was read.
     total: PairSizes,
@@ -53,20 +60,21 @@ struct PairSizes {
 }
 
 impl UnreadPairs {
-    pub(crate) async fn new(records: Vec<(Key, PinnedRecord)>, keys_only: bool) -> Self {
+    pub(crate) async fn new(records: Vec<PinnedRecord>, keys_only: bool) -> Self {
         let field = |bytes| if bytes == 0 { 0 } else { 1 + length_delimiter_len(bytes) + bytes };
         let mut total = PairSizes::default();
         for step in records.chunks(STEP_KEYS_MAX) {
             if records.len() > STEP_KEYS_MAX {
                 yield_to_consensus().await;
             }
-            for (key, record) in step {
-                let memory_bytes = memory_bytes(key, record, keys_only);
+            for record in step {
+                let memory_bytes = memory_bytes(record, keys_only);
                 total.memory_bytes += memory_bytes;
                 total.largest_bytes = total.largest_bytes.max(memory_bytes);
-                let numbers = key_value(&Key::default(), record, Bytes::new()).encoded_len();
+                let numbers = key_value(&[], record, Bytes::new()).encoded_len();
                 let value_bytes = usize::from(!keys_only) * record.value_bytes();
-                total.encoded_bytes += field(numbers + field(key.len()) + field(value_bytes));
+                total.encoded_bytes +=
+                    field(numbers + field(record.key().len()) + field(value_bytes));
             }
         }
         Self { records: records.into_iter(), keys_only, total }
@@ -74,10 +82,7 @@ impl UnreadPairs {
 
     /// Returns the memory of each pair once it is read.
     fn sizes(&self) -> impl Iterator<Item = usize> {
-        self.records
-            .as_slice()
-            .iter()
-            .map(|(key, record)| memory_bytes(key, record, self.keys_only))
+        self.records.as_slice().iter().map(|record| memory_bytes(record, self.keys_only))
     }
 
     /// Returns the size of the pairs as the field `kvs` in protobuf.
@@ -99,14 +104,10 @@ impl UnreadPairs {
         let count = count.count();
         let values = match self.keys_only {
             true => vec![Bytes::new(); count],
-            false => {
-                let records = self.records.as_slice()[..count].iter().map(|it| it.1.clone());
-                let records = Vec::from_iter(records);
-                store.read_values(&records, records.len() > 1).await?
-            }
+            false => store.read_values(&self.records.as_slice()[..count], count > 1).await?,
         };
         let pairs = values.into_iter().zip(&mut self.records);
-        Ok(pairs.map(|(value, (key, record))| key_value(&key, &record, value)).collect())
+        Ok(pairs.map(|(value, record)| key_value(record.key(), &record, value)).collect())
     }
 
     /// Returns the pairs in batches that are not empty. The stream takes the memory of `call`.
@@ -123,8 +124,8 @@ impl UnreadPairs {
     }
 }
 
-fn memory_bytes(key: &Key, record: &PinnedRecord, keys_only: bool) -> usize {
-    size_of::<KeyValue>() + key.len() + usize::from(!keys_only) * record.value_bytes()
+fn memory_bytes(record: &PinnedRecord, keys_only: bool) -> usize {
+    size_of::<KeyValue>() + record.key().len() + usize::from(!keys_only) * record.value_bytes()
 }
 
 /// Runs `query`, the translation of `request`. The pairs of a large response are left unread.
@@ -133,7 +134,8 @@ pub(super) async fn range(
     request: &RangeRequest,
     query: &RangeQuery,
 ) -> Result<(RangeResponse, Option<UnreadPairs>), Error> {
-    let (head, mut pairs, is_one_batch) = select(call, request, query).await?;
+    let Selected { head, mut pairs, is_one_batch, view } = select(call, request, query).await?;
+    call.keep_view(view);
     call.pace(Cost::of_bytes(pairs.total.memory_bytes)).await?;
     let (kvs, unread) = match is_one_batch {
         true => (pairs.read_batch(call.store().await?, usize::MAX).await?, None),
@@ -143,47 +145,114 @@ pub(super) async fn range(
     Ok((RangeResponse { header: head.header, ..response }, unread))
 }
 
-/// Selects the pairs of `query`, and reserves the memory for a batch. Also returns the other fields
-/// of the response, and whether one batch suffices.
+/// The result of a query, before its values are read.
+struct Selected {
+    /// The response without its pairs.
+    head: RangeResponse,
+    pairs: UnreadPairs,
+    is_one_batch: bool,
+    /// The view of a large list, by which the node notices when the list keeps too many replaced rows.
+    view: Option<View>,
+}
+
+/// The reason why a list was not built.
+enum Unbuilt {
+    NeedsBytes(usize),
+    Failed(Error),
+}
+
+impl From<Error> for Unbuilt {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<Problem> for Unbuilt {
+    fn from(problem: Problem) -> Self {
+        Self::Failed(problem.into())
+    }
+}
+
+/// Selects the pairs of `query`, and reserves the memory for their list and for a batch.
 async fn select(
     call: &Call,
     request: &RangeRequest,
     query: &RangeQuery,
-) -> Result<(RangeResponse, UnreadPairs, bool), Error> {
-    let store = call.store().await?;
+) -> Result<Selected, Error> {
+    let mut view = call.read_view(request.serializable, query.revision).await?;
+    let (mut list, mut list_bytes) = (None::<ListReservation>, UNRESERVED_BYTES_MAX);
+    loop {
+        let revision = view.revision();
+        let read = |view| select_within(call, request, query, view, list_bytes);
+        let needed_bytes = match call.read_and_reserve(view, read).await {
+            Ok((selected, reservation)) => {
+                call.hold(reservation.with_list(list));
+                return Ok(selected);
+            }
+            Err(Unbuilt::NeedsBytes(bytes)) => bytes,
+            Err(Unbuilt::Failed(error)) => return Err(error),
+        };
+        let remedy = match request.sort_target == SortTarget::Key as i32 {
+            true => "Set a limit, and read the range in pages",
+            false => "Sort by key, set a limit, and read the range in pages",
+        };
+        let store = call.store().await?;
+        let list = list.get_or_insert_with(|| store.open_list());
+        list.check(needed_bytes, remedy)?;
+        // The margin ends the loop even if the range keeps growing.
+        list_bytes = (needed_bytes + needed_bytes / 8).min(list.bytes_max());
+        Box::pin(call.resize_list(list, list_bytes)).await?;
+        view = call.read_view(true, Some(revision)).await?;
+    }
+}
+
+/// Selects the pairs of `query` from `view` or a later one, if their list takes at most `list_bytes`.
+async fn select_within(
+    call: &Call,
+    request: &RangeRequest,
+    query: &RangeQuery,
+    mut view: View,
+    list_bytes: usize,
+) -> Result<(Selected, ResultSize), Unbuilt> {
+    let mut _scan_permit = None;
+    if !request.range_end.is_empty() || query.revision.is_some() {
+        // A waiting call must not hold a view.
+        let revision = view.revision();
+        drop(view);
+        _scan_permit = Some(call.admit(Work::Scan).await?);
+        view = call.read_view(true, Some(revision)).await?;
+    }
+    let header = call.header(view.revision());
     let is_sorted_here = request.sort_target == SortTarget::Value as i32;
-    let bytes_max = if is_sorted_here { SORTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
-    let read = |mut view: View| async move {
-        let mut _scan_permit = None;
-        if !request.range_end.is_empty() || query.revision.is_some() {
-            // A waiting call must not hold a view.
-            let revision = view.revision();
-            drop(view);
-            _scan_permit = Some(call.admit(Work::Scan).await?);
-            view = call.read_view(true, Some(revision)).await?;
-        }
-        let header = call.header(view.revision());
-        let page = store.query(view, query.clone(), bytes_max).await?;
-        if page.has_more && query.limit == usize::MAX {
-            let message = format!(
-                "the keys and values in the range exceed the response limit of {bytes_max} bytes. \
-                 Set a limit, and read the range in pages"
-            );
-            return Err(Error::new(Code::ResourceExhausted, message));
-        }
-        let list_bytes = size_of_val(&page.records[..]);
-        let pairs = UnreadPairs::new(page.records, query.keys_only).await;
-        let (bytes, largest) = (pairs.total.memory_bytes, pairs.total.largest_bytes);
-        let batch_bytes = if is_sorted_here { bytes } else { bytes.min(BATCH_BYTES + largest) };
-        let size = ResultSize::unpaced(list_bytes + batch_bytes * RESPONSE_MEMORY_FACTOR);
-        Ok(((header, page.has_more, page.count, pairs, batch_bytes == bytes), size))
-    };
-    let view = call.read_view(request.serializable, query.revision).await?;
-    let (result, reservation) = call.read_and_reserve(view, read).await?;
-    let (header, more, count, pairs, is_one_batch) = result;
-    call.hold(reservation);
-    let count = count.unwrap_or(0).cast_signed();
-    Ok((RangeResponse { header, kvs: Vec::new(), more, count }, pairs, is_one_batch))
+    let result_bytes = if is_sorted_here { SORTED_BYTES_MAX } else { RESPONSE_BYTES_MAX };
+    let is_reserved = list_bytes > UNRESERVED_BYTES_MAX;
+    let kept_view = is_reserved.then(|| view.clone());
+    let limits = QueryLimits { result_bytes, memory_bytes: list_bytes };
+    let page = call.store().await?.query(view, query.clone(), limits).await.map_err(Error::from)?;
+    if page.memory_bytes > list_bytes {
+        return Err(Unbuilt::NeedsBytes(page.memory_bytes));
+    }
+    if page.has_more && query.limit == usize::MAX {
+        let message = format!(
+            "the keys and values in the range exceed the response limit of {result_bytes} bytes. \
+             Set a limit, and read the range in pages"
+        );
+        return Err(Error::new(Code::ResourceExhausted, message).into());
+    }
+    let pairs = UnreadPairs::new(page.records, query.keys_only).await;
+    let (bytes, largest) = (pairs.total.memory_bytes, pairs.total.largest_bytes);
+    let batch_bytes = if is_sorted_here { bytes } else { bytes.min(BATCH_BYTES + largest) };
+    let response_bytes = batch_bytes * RESPONSE_MEMORY_FACTOR;
+    // The one batch of a sort may be far larger than the buffers.
+    if is_sorted_here && page.memory_bytes + response_bytes > list_bytes {
+        return Err(Unbuilt::NeedsBytes(page.memory_bytes + response_bytes));
+    }
+    let size =
+        ResultSize::unpaced(response_bytes + if is_reserved { 0 } else { page.memory_bytes });
+    let (more, count) = (page.has_more, page.count.cast_signed());
+    let head = RangeResponse { header, kvs: Vec::new(), more, count };
+    let is_one_batch = batch_bytes == bytes;
+    Ok((Selected { head, pairs, is_one_batch, view: kept_view.filter(|_| !is_one_batch) }, size))
 }
 
 /// Runs `query` in pages at one revision, and returns a chunk for each batch of pairs. It is not
@@ -205,9 +274,9 @@ pub(super) async fn range_stream(
             }
             call.check()?;
             let page = RangeQuery { limit: rest.limit.min(PAGE_KEYS_MAX), ..rest.clone() };
-            let (head, pairs, _) = select(&call, &request, &page).await?;
-            let Some((last_key, _)) = pairs.records.as_slice().last() else { return Ok(None) };
-            rest.range = rest.range.after(last_key);
+            let Selected { head, pairs, .. } = select(&call, &request, &page).await?;
+            let Some(last) = pairs.records.as_slice().last() else { return Ok(None) };
+            rest.range = rest.range.after(last.key());
             rest.limit = if head.more { rest.limit - pairs.records.len() } else { 0 };
             Ok(Some((pairs.read(&call), (call, request, rest))))
         });

@@ -30,8 +30,8 @@ pub(super) struct TxnSummary {
     pub(super) scans: Vec<KeyRange>,
     /// The `key` and `range_end` of each delete that can remove several keys.
     pub(super) range_deletes: Vec<(Bytes, Bytes)>,
-    /// The ranges whose pairs may be returned, each with the maximum number of pairs.
-    pub(super) returned: Vec<(KeyRange, usize)>,
+    /// The queries for the pairs that may be returned.
+    pub(super) returned: Vec<RangeQuery>,
     pub(super) has_past_read: bool,
     has_serializable_read: bool,
     has_linearizable_read: bool,
@@ -182,13 +182,14 @@ impl TxnSummary {
                 self.has_linearizable_read |= !range.serializable;
                 let query = range_query(range)?;
                 self.has_past_read |= query.revision.is_some();
-                self.returned.push((query.range.clone(), query.limit));
+                self.returned.push(query.clone());
                 TxnOp::Range(query)
             }
             TxnRequestOp::Put(put) => {
                 let key = put_key(put)?;
                 let range = self.add_access(&key, &[])?;
-                self.returned.extend(put.prev_kv.then_some((range, 1)));
+                self.returned
+                    .extend(put.prev_kv.then(|| RangeQuery { limit: 1, ..RangeQuery::new(range) }));
                 TxnOp::Set {
                     key,
                     value: (!put.ignore_value).then(|| put.value.clone()),
@@ -207,7 +208,7 @@ impl TxnSummary {
                     self.range_deletes.push(bounds);
                 }
                 let range = self.add_access(&delete.key, &delete.range_end)?;
-                self.returned.extend(delete.prev_kv.then(|| (range.clone(), usize::MAX)));
+                self.returned.extend(delete.prev_kv.then(|| RangeQuery::new(range.clone())));
                 TxnOp::DeleteRange { range, return_previous: delete.prev_kv }
             }
             TxnRequestOp::Txn(nested) => TxnOp::Txn(self.add_txn(nested, nested_ops_max)?),

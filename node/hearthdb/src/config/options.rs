@@ -272,6 +272,7 @@ fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
         queue_max: s.http_queue_max,
         queue_timeout: s.http_queue_timeout,
         buffer_bytes_max: to_usize_bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
+        memory_quota_bytes: s.storage_memory_bytes_max.map_or(u64::MAX, |size| size.as_u64()),
         bulk_share_percent: s.http_bulk_share_percent,
         bulk_timeout: s.request_timeout,
     })

@@ -25,6 +25,7 @@ use hearthdb_state::state::contents::View;
 use crate::limits::AdmissionLimits;
 use crate::request::budget::{Budget, Permit};
 use crate::request::buffers::{Buffers, Requester};
+use crate::request::list_memory::{ListBudget, ListReservation};
 use crate::request::pacer::{BulkPermit, Cost, Pacer};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
@@ -67,6 +68,8 @@ pub struct AdmissionGate {
     pacer: Pacer,
     /// The memory budget for request bodies and large responses.
     pub buffers: Buffers,
+    /// The memory budget for lists of any length.
+    pub lists: Arc<ListBudget>,
 }
 
 impl Deref for AdmissionGate {
@@ -93,6 +96,7 @@ impl AdmissionGate {
             batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
             scans: Budget::new(SCANS_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.queue_timeout),
+            lists: ListBudget::new(limits.memory_quota_bytes),
             backups: Budget::new(BACKUPS_MAX),
         }
     }
@@ -159,6 +163,11 @@ impl AdmissionGate {
             let detail = format!("{cause} within {timeout:?} (http.queue_timeout). Retry later");
             Problem::new(Code::Overloaded, detail).with_limit(limit)
         })
+    }
+
+    /// Returns an empty reservation for a list. See [`Caller::resize_list`](super::caller::Caller::resize_list).
+    pub fn open_list(&self) -> ListReservation {
+        self.lists.open(self.store.unchecked_view().memory_bytes)
     }
 
     /// Waits until a bulk request may run.

@@ -3,7 +3,7 @@
 //! A request reserves memory before it allocates, and is rejected if it has to wait too long. A
 //! body is charged as it arrives, so announcing a large one reserves nothing. A response stays
 //! charged until the client has read it. A reservation larger than its budget waits for the whole
-//! budget.
+//! budget, so a result without a small limit also needs [`list_memory`](crate::request::list_memory).
 //!
 //! Large read responses may use half of the budget and small ones a quarter, so unread responses
 //! cannot starve writes. Large writes may use three quarters, so they cannot starve the other
@@ -26,6 +26,7 @@ use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::request::budget::{Budget, Permit};
+use crate::request::list_memory::ListReservation;
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
 
@@ -86,6 +87,8 @@ pub struct Reservation {
     read_permits: Vec<(Permit, Option<OwnedSemaphorePermit>)>,
     /// The same memory in a budget for request bodies.
     body_permit: Option<Permit>,
+    /// The memory of the list from which the response is made.
+    list: Option<Box<ListReservation>>,
 }
 
 impl Buffers {
@@ -138,7 +141,7 @@ impl Buffers {
         bytes: usize,
     ) -> Result<Reservation, Problem> {
         let total = self.acquire_from(&self.total, principal, units(bytes)).await?;
-        Ok(Reservation { bytes, total, read_permits: Vec::new(), body_permit: None })
+        Ok(Reservation { bytes, total, read_permits: Vec::new(), body_permit: None, list: None })
     }
 
     /// Adds `bytes` to the reservation of a write by the same principal.
@@ -185,7 +188,13 @@ impl Buffers {
                 (self.total.acquire(principal, body.units()).await, body)
             }
         };
-        Ok(Reservation { bytes, total, read_permits: Vec::new(), body_permit: Some(body) })
+        Ok(Reservation {
+            bytes,
+            total,
+            read_permits: Vec::new(),
+            body_permit: Some(body),
+            list: None,
+        })
     }
 
     /// Reserves `bytes` for data that a client reads. A patient request must hold no other
@@ -207,7 +216,13 @@ impl Buffers {
             };
             let read = budget.acquire(principal, units(bytes)).await;
             let total = self.total.acquire(principal, read.units()).await;
-            Reservation { bytes, total, read_permits: vec![(read, share)], body_permit: None }
+            Reservation {
+                bytes,
+                total,
+                read_permits: vec![(read, share)],
+                body_permit: None,
+                list: None,
+            }
         };
         let reserved = self.wait(requester, self.timeout, Box::pin(reserve));
         Box::pin(reserved).await?.ok_or_else(|| exhausted(budget, principal))
@@ -219,7 +234,13 @@ impl Buffers {
         let share = share.map(|(it, units)| it.try_acquire_many_owned(units)).transpose().ok()?;
         let read = self.reads[size_class(bytes)].try_acquire(requester.principal, units(bytes))?;
         let total = self.total.try_acquire(requester.principal, read.units())?;
-        Some(Reservation { bytes, total, read_permits: vec![(read, share)], body_permit: None })
+        Some(Reservation {
+            bytes,
+            total,
+            read_permits: vec![(read, share)],
+            body_permit: None,
+            list: None,
+        })
     }
 
     /// Returns the share of a patient request's connection, and the units of it that `bytes` take.
@@ -284,6 +305,13 @@ impl Reservation {
         self.bytes += other.bytes;
         self.total.merge(other.total);
         self.read_permits.extend(other.read_permits);
+        self.list = other.list.or(self.list.take());
+    }
+
+    /// Keeps `list` for as long as this reservation.
+    #[must_use]
+    pub fn with_list(self, list: Option<ListReservation>) -> Self {
+        Self { list: list.map(Box::new), ..self }
     }
 
     /// Encodes `value`, which must fit into the reservation, as a JSON response.

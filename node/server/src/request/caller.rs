@@ -24,6 +24,7 @@ use crate::request::access::authorization::Authorization;
 use crate::request::admission::{AdmissionGate, Work};
 use crate::request::budget::Permit;
 use crate::request::buffers::{ConnectionShare, Requester, Reservation};
+use crate::request::list_memory::{self, ListReservation};
 use crate::request::node_state::NodeState;
 use crate::request::pacer::{BulkPermit, Cost};
 use crate::request::problem::{Code, Problem};
@@ -303,6 +304,22 @@ impl Caller {
     pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Problem> {
         let buffers = &self.store().await?.buffers;
         buffers.reserve_read(self.requester(), bytes).await
+    }
+
+    /// Waits until `list` holds `bytes`, which should have passed [`ListReservation::check`]. The request
+    /// must hold no reservation for reads, because the holder of a list may wait for one.
+    pub async fn resize_list(
+        &self,
+        list: &mut ListReservation,
+        bytes: usize,
+    ) -> Result<(), Problem> {
+        let requester = self.requester();
+        if list.try_resize(requester, bytes) {
+            return Ok(());
+        }
+        let buffers = &self.store().await?.buffers;
+        let resized = buffers.wait(requester, list_memory::WAIT_MAX, list.resize(requester, bytes));
+        Box::pin(resized).await?.ok_or_else(list_memory::timed_out)
     }
 
     /// Starts the reservation for a request body and the work on it. See [`Caller::grow`].

@@ -22,6 +22,7 @@ pub mod denials;
 pub mod diagnostics;
 pub mod health;
 pub mod hosted;
+pub mod list_memory;
 mod log_readers;
 pub mod metrics;
 pub mod node_state;

@@ -9,8 +9,8 @@ use hearthdb_api::cluster::ClusterClock;
 use hearthdb_monitoring::traces;
 use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
-    Attempt, Backend, Changes, Commit, CommitOutcome, OnceRequest, Page, PageRequest, Progress,
-    ReadSet, Run, Sharing, Subscription, Turn, UnnamedEntry, Write, Written,
+    Attempt, Backend, Changes, Commit, CommitOutcome, ListMemory, OnceRequest, Page, PageRequest,
+    Progress, ReadSet, Run, Sharing, Subscription, Turn, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Error, Result};
 use tracing::Span;
@@ -28,6 +28,10 @@ impl Backend for LocalStore {
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
         Box::pin(async move { Ok(self.list(request).await?) })
+    }
+
+    fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
+        self.open_list()
     }
 
     fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
@@ -103,6 +107,10 @@ impl Attempt for LocalAttempt {
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
         Box::pin(async move { Ok(self.list(request).await?) })
+    }
+
+    fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
+        self.store.open_list()
     }
 
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {

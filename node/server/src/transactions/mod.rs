@@ -41,6 +41,7 @@ mod backend;
 mod commit;
 mod confirm;
 mod convert;
+mod list_memory;
 mod live;
 pub mod local_store;
 mod once;

@@ -85,6 +85,8 @@ impl Store {
     /// Besides those of `body` and of [any call](Store#errors):
     /// - [`Code::Duplicate`] if the key of an [insert](Transaction::insert) exists, or a unique index
     ///   refuses a row.
+    /// - [`Code::ResultTooLarge`] if its reads do not fit in the memory of a small node.
+    /// - [`Code::PrefixTooLarge`] if its deleted ranges have over 300,000 rows and index entries together.
     /// - [`Code::BodyTooLarge`] if `body` reads more than 64 MiB, or if it writes and exceeds 10,000
     ///   keys and lists read, 10,000 writes, 4 MiB, or 100,000 keys in deleted ranges.
     /// - [`Code::Overloaded`] if one run of `body` takes five seconds, or after ten seconds of
@@ -211,7 +213,8 @@ impl Transaction {
 
     /// Ends the attempt. Even an error of the closure is valid only if its reads are.
     async fn finish(self, should_commit: bool, is_update: bool) -> Result<CommitOutcome> {
-        let Self { snapshot, writes } = self;
+        let Self { mut snapshot, writes } = self;
+        snapshot.release_memory();
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
         let loss = writes.loss.take();

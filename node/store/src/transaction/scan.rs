@@ -10,7 +10,8 @@ use hearthdb_api::kv::PAGE_KEYS_MAX;
 use serde::de::DeserializeOwned;
 
 use crate::backend::{Expiry, KeyRange, PageRequest, Projection};
-use crate::list::Source;
+use crate::list::{Listed, Source, decode_all};
+use crate::packed_keys::PackedKeys;
 use crate::read::page_limit;
 use crate::transaction::Transaction;
 use crate::transaction::index_scan::{IndexOverlay, index_position, to_row};
@@ -62,26 +63,28 @@ impl Transaction {
         self.scan_table(self.overlay(&request.remaining_range())?, request, limit).await
     }
 
-    /// Returns up to `limit` keys, of any total size. It records no read, so the transaction must be
-    /// read-only, and its snapshot current.
+    /// Returns up to `limit` keys, which do not count for the limit of 64 MiB. It records no read, so the
+    /// transaction must be read-only, and its snapshot current.
     pub(crate) async fn scan_keys(
         &self,
         mut request: PageRequest,
-        limit: usize,
-    ) -> Result<Vec<String>> {
+        mut limit: usize,
+    ) -> Result<PackedKeys> {
         let index = request.range.definition()?;
-        let mut keys = Vec::new();
-        while keys.len() < limit {
-            request.limit = page_limit(limit - keys.len());
+        let mut keys = PackedKeys::new(self.snapshot.list_memory());
+        while limit > 0 {
+            request.limit = page_limit(limit);
             let page = self.snapshot.unrecorded_page(request.clone()).await?;
             request.offset = 0;
             request.after = page.entries.last().map(|entry| entry.name.clone());
+            limit -= page.entries.len();
             for entry in page.entries {
                 keys.push(match &index {
                     Some(index) => to_row(index, entry)?.name,
                     None => entry.name,
                 });
             }
+            self.snapshot.read(request.range.subject(), keys.reserve()).await?;
             if !page.has_more {
                 break;
             }
@@ -223,12 +226,18 @@ impl<'a, T: DeserializeOwned + Send + 'static, K: Name, O> List<T, K, &'a Transa
 }
 
 impl Source for &Transaction {
-    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Vec<Entry<Bytes>>>> {
-        Box::pin(self.scan_range(request, limit))
+    fn scan(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<Listed>> {
+        Box::pin(async move { self.scan_range(request, limit).await.map(Listed::from) })
     }
 
-    fn record_listed(&self, entries: Vec<Entry<Bytes>>) {
+    fn decode<R>(
+        &self,
+        entries: Vec<Entry<Bytes>>,
+        decode: impl Fn(&Entry<Bytes>) -> Result<R>,
+    ) -> Result<Vec<R>> {
+        let rows = decode_all(entries.iter().map(decode));
         self.writes.lock().record_listed(entries);
+        rows
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Attempt, Commit, CommitOutcome, KeyRange, OnceRequest, Operation, Page, PageRequest, ReadSet,
-    UnnamedEntry,
+    Attempt, Commit, CommitOutcome, KeyRange, ListMemory, OnceRequest, Operation, Page,
+    PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::write_set::check_limit;
@@ -31,10 +31,15 @@ const NAMED_READS_MAX: usize = 3;
 /// Maximum number of inserted keys that are read at once. For a client, each is a request.
 const CONCURRENT_READS_MAX: usize = 16;
 
+const TOO_LARGE_REMEDY: &str =
+    "Divide it into smaller transactions, or use `store.list(..).stream()`";
+
 /// The store as an attempt sees it, without the attempt's own writes.
 pub(super) struct Snapshot {
     attempt: Box<dyn Attempt>,
     reads: Mutex<Reads>,
+    /// The node's memory for the reads, once they are large.
+    memory: tokio::sync::Mutex<Option<Box<dyn ListMemory>>>,
     abandoned: Notify,
     /// Shared by the reads in progress.
     reading: Arc<()>,
@@ -68,7 +73,13 @@ struct Reads {
 
 impl Snapshot {
     pub(super) fn new(attempt: Box<dyn Attempt>) -> Self {
-        Self { attempt, reads: Mutex::default(), abandoned: Notify::new(), reading: Arc::default() }
+        Self {
+            attempt,
+            reads: Mutex::default(),
+            memory: <_>::default(),
+            abandoned: Notify::new(),
+            reading: Arc::default(),
+        }
     }
 
     /// Waits until the backend cannot serve a read, so that the closure must start again.
@@ -97,7 +108,11 @@ impl Snapshot {
     }
 
     /// Returns the result of a read, or never if it has ended the attempt.
-    async fn read<T>(&self, name: &str, read: impl Future<Output = Result<T>>) -> Result<T> {
+    pub(super) async fn read<T>(
+        &self,
+        name: &str,
+        read: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         // Reads from memory never wait, so a loop of them could not be cancelled.
         tokio::task::consume_budget().await;
         let _reading = Arc::clone(&self.reading);
@@ -110,11 +125,46 @@ impl Snapshot {
         result.inspect_err(|_| self.reads.lock().is_incomplete = true)
     }
 
-    fn charge(&self, bytes: usize) -> Result<()> {
+    /// Counts a read, and returns the size of all so far.
+    fn charge(&self, bytes: usize) -> Result<usize> {
         let mut reads = self.reads.lock();
         reads.bytes += READ_OVERHEAD_BYTES + bytes;
-        check_limit("bytes read", reads.bytes, TRANSACTION_READ_BYTES_MAX)
-            .inspect_err(|_| reads.is_incomplete = true)
+        if reads.bytes <= TRANSACTION_READ_BYTES_MAX {
+            return Ok(reads.bytes);
+        }
+        reads.is_incomplete = true;
+        let detail = format!(
+            "the transaction reached {} bytes read; the limit is {TRANSACTION_READ_BYTES_MAX}. \
+             {TOO_LARGE_REMEDY}",
+            reads.bytes
+        );
+        Err(Error::new(Code::BodyTooLarge, detail).misuse())
+    }
+
+    /// Reserves the node's memory for reads that have reached `bytes`, before any further one.
+    async fn reserve(&self, name: &str, bytes: usize) -> Result<()> {
+        if bytes <= UNRESERVED_BYTES_MAX {
+            return Ok(());
+        }
+        let hold = async {
+            let mut memory = self.memory.lock().await;
+            *memory = memory.take().or_else(|| self.list_memory());
+            let Some(memory) = &mut *memory else { return Ok(()) };
+            // Concurrent reads may have added to it.
+            let bytes = self.reads.lock().bytes.min(TRANSACTION_READ_BYTES_MAX);
+            memory.hold(bytes, TOO_LARGE_REMEDY).await
+        };
+        // Boxed, so that it does not enlarge the future of every read.
+        Box::pin(self.read(name, hold)).await
+    }
+
+    /// Ends the reservation before the commit, which may wait for transactions that need the memory.
+    pub(super) fn release_memory(&mut self) {
+        self.memory.get_mut().take();
+    }
+
+    pub(super) fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
+        self.attempt.list_memory()
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<UnnamedEntry>> {
@@ -182,7 +232,8 @@ impl Snapshot {
             }
         };
         let entry = self.read(key, get).await?;
-        self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+        let bytes = self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+        self.reserve(key, bytes).await?;
         Ok(entry)
     }
 
@@ -208,7 +259,10 @@ impl Snapshot {
         while has_more && entries.len() < limit {
             request.limit = page_limit(limit - entries.len());
             let page = self.read(range.subject(), self.attempt.list(request.clone())).await?;
-            page.entries.iter().try_for_each(|it| self.charge(it.name.len() + it.value.len()))?;
+            let charge =
+                |_, entry: &Entry<Bytes>| self.charge(entry.name.len() + entry.value.len());
+            let bytes = page.entries.iter().try_fold(0, charge)?;
+            self.reserve(range.subject(), bytes).await?;
             (request.offset, request.after) = (0, page.entries.last().map(|it| it.name.clone()));
             has_more = page.has_more;
             if entries.is_empty() {

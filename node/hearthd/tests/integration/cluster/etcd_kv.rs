@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use futures_util::future::try_join_all;
 use futures_util::{TryStreamExt, stream};
 use hearthdb_etcd_api::proto::{
-    CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest, Operand,
-    PutRequest, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnRequestOp,
-    TxnResponseOp,
+    CompactionRequest, Compare, CompareTarget, DeleteRangeRequest, LeaseGrantRequest,
+    LeaseTimeToLiveRequest, Operand, PutRequest, RangeRequest, RangeResponse, RangeStreamResponse,
+    SortTarget, TxnRequest, TxnRequestOp, TxnResponseOp,
 };
 use hearthdb_etcd_api::{Code, path};
 use hearthdb_testkit::cluster::options::Options;
@@ -250,4 +251,57 @@ async fn range_stream_merges_to_the_response_of_range() {
     ] {
         assert_eq!(read(request).await.unwrap_err().code(), code);
     }
+}
+
+#[tokio::test]
+async fn lists_that_cannot_fit_in_memory_are_refused_and_the_others_take_turns() {
+    // With this quota, a list may take 16 MiB and half of what is free.
+    let flags = ["--storage-memory-bytes-max=8MiB", "--request-timeout=60s"];
+    let (cluster, clients) = start_etcd_with(Options::new(1).flags(flags)).await;
+    let client = &clients[0];
+    client.lease_grant(LeaseGrantRequest { ttl: 600, id: 7 }).await.unwrap();
+    let long_key = |round: u8, n: u8| [&[b'k', round, n][..], &[b'x'; 16_000]].concat();
+    // Returns the revision at which the keys of this round existed.
+    let fill = async |round: u8| {
+        let mut revision = 0;
+        for first in (0..240).step_by(80) {
+            let put = |n| TxnRequestOp::Put(put_request(long_key(round, n), "", 7));
+            let written = client.txn(txn((first..first + 80).map(put))).await.unwrap();
+            revision = written.header.unwrap().revision;
+        }
+        revision
+    };
+    let past = fill(0).await;
+    client.delete_range(delete_range("k", "l")).await.unwrap();
+    let past_keys = || client.range(RangeRequest { revision: past, ..range("k", "l") });
+    let lists = try_join_all((0..6).map(|_| past_keys())).await.unwrap();
+    assert!(lists.iter().all(|list| list.kvs.len() == 240 && !list.more));
+
+    for n in 0..8 {
+        client.put(put(&[b'v', n], &vec![7 - n; 1 << 20])).await.unwrap();
+    }
+    let by_value = |end: u8| RangeRequest {
+        sort_target: SortTarget::Value.into(),
+        keys_only: true,
+        ..range(vec![b'v'], vec![b'v', end])
+    };
+    // Each of these needs the turn.
+    let lists = try_join_all((0..3).map(|_| client.range(by_value(5)))).await.unwrap();
+    assert!(lists.iter().all(|list| list.kvs.iter().map(|kv| kv.key[1]).eq((0..5).rev())));
+    let refusal = client.range(by_value(8)).await.unwrap_err();
+    assert_eq!(refusal.code(), Code::ResourceExhausted);
+    assert!(refusal.message().contains("limit is") && refusal.message().contains("in pages"));
+    let gateway = hearthdb_testkit::http::Client::new(cluster.node(0).etcd);
+    let body = serde_json::to_string(&by_value(8)).unwrap();
+    assert_eq!(gateway.send("POST /v3/kv/range", &[], body).await.status, 429);
+    assert_eq!(client.range(range("v", "w")).await.unwrap().kvs.len(), 8);
+
+    let lease_keys = || client.lease_time_to_live(LeaseTimeToLiveRequest { id: 7, keys: true });
+    fill(1).await;
+    assert_eq!(lease_keys().await.unwrap().keys.len(), 240);
+    let put = |n| TxnRequestOp::Put(put_request(long_key(2, n), "", 7));
+    for first in [0, 70] {
+        client.txn(txn((first..first + 70).map(put))).await.unwrap();
+    }
+    assert!(lease_keys().await.unwrap_err().message().contains("Omit keys"));
 }

@@ -3,12 +3,14 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use hearth::{Code, Key, Result, Store, Table, Transaction};
 use hearthdb_model::limits::{TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_READ_BYTES_MAX};
+use serde::de::IgnoredAny;
 
 use super::{ROWS, fill};
 use crate::backends::{assert_fails, on_both, write};
-use crate::{empty_app, start};
+use crate::{api, empty_app, start};
 
 const MARKER: Key<i64> = Key::new("marker");
 const TEXTS: Table<String> = Table::new("");
@@ -115,6 +117,48 @@ async fn deleted_keys_and_read_bytes() -> Result<()> {
         }
     });
     assert_fails(read.await, Code::BodyTooLarge, &TRANSACTION_READ_BYTES_MAX.to_string());
+    Ok(())
+}
+
+#[tokio::test]
+async fn lists_follow_the_memory_of_the_node() -> Result<()> {
+    // With this quota, a list may take 16.5 MiB.
+    let cluster = start(1, empty_app, &["--storage-memory-bytes-max=1MiB"]).await;
+    let store = cluster.store(0);
+    const LARGE: Table<IgnoredAny, u64> = Table::new("large/");
+    let value = format!("\"{}\"", "x".repeat(1 << 20));
+    for row in 0..18 {
+        let request = format!("PUT /v1/kv/{}", LARGE.key(row).as_str());
+        api(&cluster, 0).send_ok(&request, &value).await;
+    }
+    assert_fails(store.list(LARGE).await, Code::ResultTooLarge, "stream()");
+    assert_fails(
+        store.list(LARGE).reverse().limit(17).local().await,
+        Code::ResultTooLarge,
+        "limit is",
+    );
+    let listed = store.transact(async |tx| tx.list(LARGE).await.map(drop));
+    assert_fails(listed.await, Code::ResultTooLarge, "stream()");
+    let unreadable: Table<u8, u64> = Table::new("large/");
+    let fetched = store.transact(async |tx| {
+        for row in 0..18 {
+            match tx.get(unreadable.key(row)).await {
+                Err(error) if error.code() == Code::UnexpectedValue => {}
+                result => drop(result?),
+            }
+        }
+        Ok(())
+    });
+    assert_fails(fetched.await, Code::ResultTooLarge, "stream()");
+
+    // Together, these need three times the limit.
+    let listed = async || Result::<_>::Ok(store.list(LARGE).offset(2).await?.len());
+    let in_transaction =
+        async || store.transact(async |tx| Ok(tx.list(LARGE).limit(16).await?.len())).await;
+    assert_eq!(tokio::try_join!(in_transaction(), listed(), in_transaction())?, (16, 16, 16));
+    assert_eq!(store.list(LARGE).names().await?.len(), 18);
+    assert_eq!(store.list(LARGE).stream().count().await, 18);
+    assert_eq!(store.list(LARGE).delete().await?, 18);
     Ok(())
 }
 
