@@ -24,18 +24,10 @@ pub const LEVEL_11: u16 = 11;
 /// Adds transactions with more than 4,096 conditions and operations, and the larger memory quota.
 pub const LEVEL_12: u16 = 12;
 
-/// The oldest level at which this build serves, which is that of the previous release. A log may
-/// begin at a lower level, so the state machine still applies the entries of every level.
+/// The oldest level at which this build serves. The leader raises an older cluster to it without being
+/// asked, so it must never exceed [`LEVEL_12`]. A log may begin at a lower level, so the state machine
+/// still applies the entries of every level.
 pub const LEVEL_OLDEST: u16 = LEVEL_11;
-
-/// The oldest level of a data directory that this build opens. The previous release also runs at
-/// this level, so a node that missed the commit of that release's upgrade still has it.
-pub const LEVEL_OLDEST_ON_DISK: u16 = LEVEL_10;
-
-/// The remedy for a cluster below [`LEVEL_OLDEST`].
-pub const UPGRADE_ADVICE: &str = "Upgrade every member to Hearth 0.6.0, one release at a time, and \
-    run `hearth cluster upgrade --commit` with each release. Or save a backup, and restore it with \
-    this version";
 
 /// The newest level that this build supports.
 pub const LEVEL_LATEST: u16 = LEVEL_12;

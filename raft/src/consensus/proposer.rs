@@ -209,7 +209,7 @@ impl Proposer {
         if required > self.state.feature_level() {
             let membership = latest_membership(&self.raft);
             let level = cluster_feature_level(membership.nodes().map(|(_, member)| member));
-            // This node is either still catching up, or about to stop for that level.
+            // This node is either still catching up, or about to raise the level.
             if level < LEVEL_OLDEST {
                 return Err(ProposeError::NotLeader(None));
             }

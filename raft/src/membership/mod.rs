@@ -20,8 +20,9 @@
 //!
 //! **Feature levels.** Each member record stores the cluster's feature level. The features of a
 //! level are used only after `hearth cluster upgrade --commit` has raised the cluster to it, which
-//! requires every member to support it. A node neither joins nor serves a cluster below the level of
-//! the previous release; see `hearthdb_storage::disk::upgrade`.
+//! requires every member to support it. The exception is a cluster below `LEVEL_OLDEST`, which serves
+//! nothing: its nodes wait for each other before they open their files (`store::startup::upgrade_wait`),
+//! and the leader then raises it to that level (`autopilot`).
 //!
 //! | Module | Purpose |
 //! |---|---|

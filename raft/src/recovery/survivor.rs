@@ -12,6 +12,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::command::key::{INTERNAL_KEY_PREFIX, Key};
+use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::command::op::{Op, Txn, TxnOp};
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::Changes;
@@ -45,8 +46,8 @@ pub struct SurvivingState {
     pub cluster_id: u128,
     /// The names of the voters known to the node, including itself.
     pub voters: Vec<String>,
-    /// Whether the node is the only voter. If so, no quorum is lost, and it becomes leader as soon
-    /// as it starts.
+    /// Whether the node is the only voter, and serves as soon as it starts. Below [`LEVEL_OLDEST`], it
+    /// would wait for its learners too.
     pub is_sole_voter: bool,
     /// Index of the last log entry.
     pub last_log_index: u64,
@@ -128,12 +129,14 @@ impl SurvivingNode {
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
             let membership = state.membership.membership();
             let names = membership.voter_ids().filter_map(|id| membership.get_node(&id));
+            let awaits_members = state.feature_level() < LEVEL_OLDEST
+                && membership.nodes().any(|(id, it)| *id != identity.node_id && !it.reserved);
             let summary = SurvivingState {
                 name: identity.name.clone(),
                 cluster_id: identity.cluster_id,
                 voters: names.map(|member| member.name.clone()).collect(),
-                is_sole_voter: *membership.get_joint_config()
-                    == [BTreeSet::from([identity.node_id])],
+                is_sole_voter: !awaits_members
+                    && *membership.get_joint_config() == [BTreeSet::from([identity.node_id])],
                 last_log_index: state.applied_index(),
                 last_log_term: state.last_applied.map_or(0, |id| LogIdV1::from(id).term),
                 committed_index: index(committed.max(view.last_applied)),

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearthdb_io::threads::coalesce::Coalescer;
-use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::state::contents::View;
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
@@ -32,8 +32,6 @@ pub(crate) struct ReadBarrier {
     is_refreshing: AtomicBool,
     /// Set by the first request for a recent view.
     has_recent_readers: SetOnce<()>,
-    /// The cluster's feature level, if a read has found it to be below [`LEVEL_OLDEST`].
-    unsupported_level: SetOnce<u16>,
 }
 
 impl ReadBarrier {
@@ -58,35 +56,23 @@ impl ReadBarrier {
             freshness: Freshness::new(),
             is_refreshing: AtomicBool::new(false),
             has_recent_readers: SetOnce::new(),
-            unsupported_level: SetOnce::new(),
         }
     }
 
     /// Returns a view that includes every write acknowledged before the call, or `None` if no
-    /// leader provided a read index or the cluster's feature level is unsupported.
+    /// leader provided a read index or the leader has yet to raise the cluster to [`LEVEL_OLDEST`].
     pub(super) async fn view(&self) -> Option<View> {
         let requested_at = BootTime::now();
         let index = self.read_index.request().await?.ok()?;
         let view = self.state.view_at(index).await?;
-        // Only a current view tells an old cluster from old entries that are being replayed. The
-        // level never decreases, so one successful check is enough.
+        // The access rules and the library assume that level. It never decreases, so one successful
+        // check is enough.
         if !self.state.is_confirmed() && view.feature_level() < LEVEL_OLDEST {
-            // An error means that another read was first.
-            self.unsupported_level.set(view.feature_level()).unwrap_or_default();
             return None;
         }
         self.freshness.record_read_index(requested_at);
         self.state.confirm();
         Some(view)
-    }
-
-    /// Waits until a read finds the cluster below [`LEVEL_OLDEST`], and returns the error.
-    pub(super) async fn wait_for_unsupported_level(&self) -> String {
-        let level = self.unsupported_level.wait().await;
-        format!(
-            "the cluster is at feature level {level}, but this version requires level \
-             {LEVEL_OLDEST}. {UPGRADE_ADVICE}"
-        )
     }
 
     /// Returns whether the state has every write that was acknowledged [`RECENT_VIEW_AGE_MAX`] ago.

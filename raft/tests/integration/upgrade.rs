@@ -1,34 +1,41 @@
-//! A store opens only a directory that has completed the upgrade to the previous release, and that
-//! no newer release has upgraded further.
+//! A store opens the directory of every earlier release, and refuses that of a newer one.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
+use std::sync::Arc;
 
+use futures_util::future::join_all;
 use hearthdb_io::codec;
-use hearthdb_raft::{Application, RaftStore, StoreOptions, SurvivingNode, rejoin};
+use hearthdb_raft::{RaftStore, StoreOptions, SurvivingNode, TokenPolicy, rejoin};
+use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearthdb_state::command::op::Op;
+use hearthdb_state::command::principal::{Principal, Submitter};
 use hearthdb_state::snapshot::frames;
-use hearthdb_state::types::member::Member;
+use hearthdb_state::types::member::{Member, MemberRole};
 use hearthdb_state::types::membership_codec::MemberV2;
 use hearthdb_state::types::raft::{Entry, LogId, Membership, Payload};
-use hearthdb_storage::checkpoint::Checkpoints;
 use hearthdb_storage::checkpoint::verify::stored_membership;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity, confirm_cluster, read_identity};
-use hearthdb_storage::disk::upgrade::check_level;
+use hearthdb_storage::disk::upgrade::outdated_peers;
 use hearthdb_storage::log::{LogOptions, LogStore};
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use prometheus::Registry;
-use tempfile::TempDir;
-use tokio::io::AsyncWriteExt;
+use tempfile::{NamedTempFile, TempDir};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpListener;
 use tokio::time::timeout;
+use tracing::Dispatch;
+use tracing::instrument::WithSubscriber;
+use tracing::subscriber::NoSubscriber;
 
 use crate::directory::{checksums, open};
-use crate::setup::{TIMEOUT, close, listen, single_node_options};
+use crate::setup::{TIMEOUT, close, listen, single_node_options, wait_until};
 
-const ADVICE: &str = "hearth cluster upgrade --commit";
+/// The releases below [`LEVEL_OLDEST`].
+const OLD_RELEASES: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 fn unpack(release: &str) -> TempDir {
     let dir = TempDir::new().unwrap();
@@ -36,11 +43,6 @@ fn unpack(release: &str) -> TempDir {
     let status = Command::new("tar").args(["-xzof", &archive]).current_dir(&dir).status();
     assert!(status.unwrap().success());
     dir
-}
-
-/// Opens the log, which adds the metadata files as release 0.4.0 does.
-fn open_log(dir: &Path) -> LogStore {
-    LogStore::open(&dir.join("log"), &LogOptions::default(), &Registry::new()).unwrap()
 }
 
 fn set_identity_level(dir: &Path, feature_level: u16) {
@@ -57,14 +59,11 @@ async fn append_upgrade(dir: &Path, level: u16) {
 
 async fn append_membership(dir: &Path, membership: Membership) {
     let payload = Payload::Membership(membership);
-    let mut log = open_log(dir);
+    let mut log =
+        LogStore::open(&dir.join("log"), &LogOptions::default(), &Registry::new()).unwrap();
     let last = log.get_log_state().await.unwrap().last_log_id.unwrap();
     let log_id = LogId { index: last.index + 1, ..last };
     log.blocking_append([Entry { log_id, payload }]).await.unwrap();
-}
-
-async fn assert_refused_unchanged(dir: &Path) {
-    assert_refused_with(dir, ADVICE).await;
 }
 
 async fn assert_refused_with(dir: &Path, reason: &str) {
@@ -82,193 +81,198 @@ async fn assert_refused_with(dir: &Path, reason: &str) {
     assert_eq!(checksums(dir), before);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_directory_is_refused_even_if_damaged() {
-    for dir in ["0.2.0", "0.3.0", "0.4.0"].map(unpack) {
-        assert_refused_unchanged(dir.path()).await;
-    }
-    // A later identity does not show the level. Such a node stops once a leader has told it.
-    for dir in ["0.2.0", "0.3.0"].map(unpack) {
-        fs::write(dir.path().join("state/manifest"), "damaged").unwrap();
-        assert_refused_unchanged(dir.path()).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uncommitted_upgrade_is_refused() {
-    let dir = unpack("0.3.0");
-    drop(open_log(dir.path()));
-    assert_refused_unchanged(dir.path()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn older_files_are_read_once_the_log_has_the_upgrade() {
-    for dir in ["0.2.0", "0.3.0", "0.4.0", "0.5.0"].map(unpack) {
-        append_upgrade(dir.path(), LEVEL_OLDEST).await;
-        // The second start finds the level in the checkpoint.
-        for _ in 0..2 {
-            let store = open(dir.path()).await.unwrap();
-            let view = store.linearizable_view().await.unwrap();
-            assert_eq!(view.feature_level(), LEVEL_OLDEST);
-            for prefix in ["base/large", "journal/large", "log/large"] {
-                assert_eq!(view.scan_prefix(prefix).count(), 1, "{prefix}");
-            }
-            drop(view);
-            close(store).await;
-        }
+/// Checks that `store` serves at `level`, with the keys from every kind of file of a fixture.
+async fn assert_serves(store: &RaftStore, level: u16) {
+    let submitter = Submitter::Principal(Principal::Node);
+    let context = WriteContext { submitter, ..WriteContext::default() };
+    // Usually submitted before the level is raised.
+    store.write_with_context(&context, &Op::put("new", vec![1])).await.unwrap();
+    let view = store.linearizable_view().await.unwrap();
+    assert_eq!(view.feature_level(), level);
+    for key in ["base/large", "journal/large", "log/large", "new"] {
+        assert!(view.get(key).is_some(), "{key}");
     }
 }
 
-#[test]
-fn joined_node_of_the_previous_release_is_accepted_even_if_damaged_or_empty() {
-    let temp = unpack("0.5.0");
-    let dir = temp.path();
-    set_identity_level(dir, 7);
-    check_level(dir).expect("intact");
-    fs::write(dir.join("state/manifest"), "damaged").unwrap();
-    check_level(dir).expect("damaged");
+/// A stopped member of an old cluster. It keeps its port, so that no other test can take it.
+struct OldMember {
+    name: String,
+    dir: TempDir,
+    port: std::net::TcpListener,
+}
 
-    for name in ["log", "state"] {
-        fs::remove_dir_all(dir.join(name)).unwrap();
-        fs::create_dir(dir.join(name)).unwrap();
+impl OldMember {
+    fn address(&self) -> String {
+        self.port.local_addr().unwrap().to_string()
     }
-    for name in ["log-newest", "log-metadata"] {
-        fs::remove_file(dir.join(name)).unwrap();
+
+    fn listener(&self) -> TcpListener {
+        TcpListener::from_std(self.port.try_clone().unwrap()).unwrap()
     }
-    check_level(dir).expect("lost");
-    LogStore::create(&dir.join("log")).unwrap();
-    drop(open_log(dir));
-    Checkpoints::create(&dir.join("state")).unwrap();
-    check_level(dir).expect("empty");
-}
 
-/// A node that joined with this release opens its directory amid old entries.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_stops_without_serving_if_its_cluster_is_too_old() {
-    let dir = unpack("0.5.0");
-    set_identity_level(dir.path(), LEVEL_OLDEST);
-    let store = open(dir.path()).await.unwrap();
-    let reason = timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
-    assert!(reason.contains("feature level 10") && reason.contains(ADVICE), "{reason}");
-    assert!(!store.is_policy_known());
-    close(store).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_member_at_level_10_is_refused_but_can_be_recovered() {
-    let temp = unpack("0.5.0");
-    let dir = temp.path();
-    let before = checksums(dir);
-    let options = single_node_options(dir, "h:1".into());
-    for error in [
-        open(dir).await.err().unwrap().to_string(),
-        RaftStore::validate_options(&options).unwrap_err().to_string(),
-        confirm_cluster(dir).unwrap_err().to_string(),
-        rejoin(&options).await.unwrap_err().to_string(),
-    ] {
-        assert!(error.contains("feature level 10") && error.contains(ADVICE), "{error}");
-    }
-    assert_eq!(checksums(dir), before);
-    SurvivingNode::inspect(dir).await.unwrap();
-}
-
-fn application() -> Option<Application> {
-    Some(Application { name: "hearthd".into(), version: "0".into(), accepted: None })
-}
-
-/// Starts a leader at `level` on the data of 0.5.0, and returns its address. At level 10 it stands in
-/// for release 0.6.0: it reports a failure, but leads until it is closed.
-async fn start_leader(level: u16) -> (TempDir, RaftStore, String) {
-    let dir = unpack("0.5.0");
-    set_identity_level(dir.path(), LEVEL_OLDEST);
-    append_upgrade(dir.path(), level).await;
-    let (listener, address) = listen().await;
-    let options = single_node_options(dir.path(), address.clone());
-    let options =
-        StoreOptions { application: application(), peer_advertise: address.clone(), ..options };
-    let store = RaftStore::open(options, listener, &Registry::new()).await.unwrap();
-    if level < LEVEL_OLDEST {
-        timeout(TIMEOUT, store.wait_for_failure()).await.unwrap();
-    } else {
-        store.linearizable_view().await.unwrap();
-    }
-    (dir, store, address)
-}
-
-/// Returns a directory at level 10 whose cluster has a second voter at `address`.
-async fn member_at_level_10(address: &str) -> TempDir {
-    let dir = unpack("0.5.0");
-    let stored = stored_membership(&dir.path().join("state")).unwrap();
-    let mut members = BTreeMap::from_iter(stored.nodes().map(|(id, member)| (*id, member.clone())));
-    members.insert(2, Member { level: 10, ..Member::new("n2", address) });
-    append_membership(dir.path(), members.into()).await;
-    dir
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_of_a_cluster_at_level_10_is_refused() {
-    let (_leader_dir, leader, address) = start_leader(10).await;
-    let dir = member_at_level_10(&address).await;
-    let before = checksums(dir.path());
-    let error = open(dir.path()).await.err().unwrap().to_string();
-    assert!(error.contains("left untouched") && error.contains(ADVICE), "{error}");
-    assert_eq!(checksums(dir.path()), before);
-    close(leader).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_of_a_cluster_of_0_5_0_is_refused() {
-    /// The frame that rejects a handshake, and offers the protocol versions 12 to 13.
-    const REJECTION: &[u8] = b"\0\0\0\x15\0\0\0\0\0\0\0\0\x01\x01\0\0\0\x01\0\0\0\x0c\0\x0d\0";
-    let (listener, address) = listen().await;
-    let dir = member_at_level_10(&address).await;
-    let before = checksums(dir.path());
-    let reject = async {
-        let (mut peer, _) = listener.accept().await.unwrap();
-        peer.write_all(REJECTION).await.unwrap();
-        peer
-    };
-    let (opened, _peer) = tokio::join!(open(dir.path()), reject);
-    assert!(opened.err().unwrap().to_string().contains(ADVICE));
-    assert_eq!(checksums(dir.path()), before);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn member_that_missed_the_commit_starts_with_or_without_a_leader() {
-    let (_leader_dir, leader, address) = start_leader(LEVEL_OLDEST).await;
-    let dir = member_at_level_10(&address).await;
-    RaftStore::validate_options(&single_node_options(dir.path(), "h:1".into())).unwrap();
-    close(open(dir.path()).await.unwrap()).await;
-    close(leader).await;
-    close(open(dir.path()).await.unwrap()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_node_joins_only_from_level_11() {
-    for level in [10, LEVEL_OLDEST] {
-        let (_leader_dir, leader, leader_address) = start_leader(level).await;
-        let dir = TempDir::new().unwrap();
-        let (listener, address) = listen().await;
-        let options = StoreOptions {
-            application: application(),
-            name: "n2".into(),
+    fn options(&self) -> StoreOptions {
+        StoreOptions {
+            name: self.name.clone(),
             initial_cluster: Vec::new(),
-            join: vec![leader_address],
-            peer_advertise: address.clone(),
-            ..single_node_options(dir.path(), address)
-        };
-        let opened = timeout(TIMEOUT, RaftStore::open(options, listener, &Registry::new())).await;
-        if level < LEVEL_OLDEST {
-            let error = opened.unwrap().err().unwrap().to_string();
-            assert!(error.contains(ADVICE), "{error}");
-            assert_eq!(leader.members().await.len(), 1);
-        } else {
-            let store = opened.unwrap().unwrap();
-            store.linearizable_view().await.unwrap();
-            close(store).await;
+            peer_advertise: self.address(),
+            ..single_node_options(self.dir.path(), self.address())
         }
-        close(leader).await;
     }
+
+    async fn open(&self) -> RaftStore {
+        self.open_with(self.options()).await
+    }
+
+    async fn open_with(&self, options: StoreOptions) -> RaftStore {
+        let registry = Registry::new();
+        let opening = RaftStore::open(options, self.listener(), &registry);
+        timeout(TIMEOUT, opening).await.unwrap().unwrap()
+    }
+}
+
+async fn free_port() -> std::net::TcpListener {
+    listen().await.0.into_std().unwrap()
+}
+
+/// Returns a stopped cluster of `release` with members of these roles. Each has a copy of the fixture,
+/// whose log ends with their membership.
+async fn old_cluster<const N: usize>(release: &str, roles: [MemberRole; N]) -> [OldMember; N] {
+    let (mut nodes, mut members) = (Vec::new(), BTreeMap::new());
+    for (number, role) in (1..).zip(roles) {
+        let name = format!("n{number}");
+        let node = OldMember { name: name.clone(), dir: unpack(release), port: free_port().await };
+        let dir = node.dir.path();
+        let mut identity = read_identity(dir).unwrap().unwrap();
+        if number > 1 {
+            // An ID derives from the log index at which its member joined: after the whole fixture.
+            let node_id = identity.node_id + 10_000 + number;
+            identity = Identity { node_id, name: name.clone(), ..identity };
+            fs::write(dir.join("identity.json"), identity.to_json()).unwrap();
+            hearthdb_io::fs::remove_if_exists(&dir.join("log/.identity")).unwrap();
+        }
+        let level = identity.feature_level;
+        let member = Member { level, role, ..Member::new(name, node.address()) };
+        members.insert(identity.node_id, member);
+        nodes.push(node);
+    }
+    let voters = members.iter().filter(|(_, member)| member.role == MemberRole::Voter);
+    let voters = voters.map(|(id, _)| *id).collect();
+    let membership = Membership::new(vec![voters], members).unwrap();
+    for node in &nodes {
+        append_membership(node.dir.path(), membership.clone()).await;
+    }
+    nodes.try_into().ok().unwrap()
+}
+
+const THREE_VOTERS: [MemberRole; 3] = [MemberRole::Voter; 3];
+
+async fn assert_all_serve_and_close(stores: impl IntoIterator<Item = RaftStore>) {
+    let stores = Vec::from_iter(stores);
+    join_all(stores.iter().map(|store| assert_serves(store, LEVEL_OLDEST))).await;
+    join_all(stores.into_iter().map(async |store| store.close(TIMEOUT).await.unwrap())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_member_of_an_old_release_starts_or_is_recovered() {
+    for release in OLD_RELEASES {
+        let dir = unpack(release);
+        let options = single_node_options(dir.path(), "h:1".into());
+        RaftStore::validate_options(&options).unwrap();
+        assert_eq!(rejoin(&options).await.unwrap(), None);
+        let store = open(dir.path()).await.unwrap();
+        // The first read waits for the level too.
+        assert_eq!(store.linearizable_view().await.unwrap().feature_level(), LEVEL_OLDEST);
+        assert_all_serve_and_close([store]).await;
+
+        // It would wait for the lost learner, although it has a quorum.
+        let [n1, _] = old_cluster(release, [MemberRole::Voter, MemberRole::Learner]).await;
+        let survivor = SurvivingNode::inspect(n1.dir.path()).await.unwrap();
+        assert!(!survivor.summary.is_sole_voter);
+        survivor.recover(TokenPolicy::Drop).await.unwrap();
+        let store = n1.open().await;
+        assert_serves(&store, LEVEL_LATEST).await;
+        close(store).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stopped_cluster_of_every_old_release_raises_its_level() {
+    let upgrade = async |release| {
+        let nodes = old_cluster(release, THREE_VOTERS).await;
+        assert_all_serve_and_close(join_all(nodes.iter().map(OldMember::open)).await).await;
+        // From now on, no member waits for another.
+        for OldMember { dir, .. } in &nodes {
+            let identity = read_identity(dir.path()).unwrap().unwrap();
+            assert_eq!(outdated_peers(dir.path(), &identity).unwrap(), []);
+        }
+    };
+    join_all(OLD_RELEASES.map(upgrade)).await;
+}
+
+/// Rejects every handshake as release 0.5.0 does, which offers the protocol versions 12 to 13.
+async fn run_old_release(listener: TcpListener) -> ! {
+    const REJECTION: &[u8] = b"\0\0\0\x15\0\0\0\0\0\0\0\0\x01\x01\0\0\0\x01\0\0\0\x0c\0\x0d\0";
+    loop {
+        let (mut peer, _) = listener.accept().await.unwrap();
+        // The caller may have given up.
+        if peer.write_all(REJECTION).await.is_ok() {
+            drop(peer.read_to_end(&mut Vec::new()).await);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn majority_names_an_old_or_silent_member_and_changes_nothing_until_it_is_new() {
+    let nodes = old_cluster("0.5.0", THREE_VOTERS).await;
+    let [n1, n2, n3] = &nodes;
+    let files = || [n1, n2].map(|node| checksums(node.dir.path()));
+    let before = files();
+    // With only one subscriber, tracing caches the interest of whichever test reaches an event first.
+    let _second_subscriber = Dispatch::new(NoSubscriber::new());
+    let wait_for_warning = async |reason: &str| {
+        let log = NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap()));
+        let expected = format!("\"n3 at {}: {reason}", n3.address());
+        let is_logged = async || fs::read_to_string(&log).unwrap().contains(&expected);
+        tokio::select! {
+            _ = n1.open().with_subscriber(subscriber.finish()) => panic!("n1 has started"),
+            _ = n2.open() => panic!("n2 has started"),
+            () = wait_until(&expected, is_logged) => {}
+        }
+    };
+    wait_for_warning("timed out").await;
+    tokio::select! {
+        () = wait_for_warning("the peer supports protocol versions 12 to 13") => {}
+        never = run_old_release(n3.listener()) => match never {},
+    }
+    assert_eq!(files(), before);
+    assert_all_serve_and_close(join_all(nodes.iter().map(OldMember::open)).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_node_replaces_the_lost_member_of_an_old_cluster() {
+    let [n1, n2, n3] = old_cluster("0.3.0", THREE_VOTERS).await;
+    let n3 = OldMember { dir: TempDir::new().unwrap(), ..n3 };
+    let joining = n3.open_with(StoreOptions { join: vec![n1.address()], ..n3.options() });
+    let stores: [_; 3] = tokio::join!(n1.open(), n2.open(), joining).into();
+    assert_all_serve_and_close(stores).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_cluster_starts_although_a_member_has_moved() {
+    let [n1, n2, n3] = old_cluster("0.4.0", THREE_VOTERS).await;
+    let moved = OldMember { name: n3.name, dir: n3.dir, port: free_port().await };
+    assert_all_serve_and_close(join_all([&n1, &n2, &moved].map(OldMember::open)).await).await;
+}
+
+/// The cluster stopped while the level was being raised, and one member does not return.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_missed_the_new_level_completes_the_quorum() {
+    let [n1, n2, _down] = old_cluster("0.5.0", THREE_VOTERS).await;
+    let logged = LogStore::stored_membership(&n1.dir.path().join("log")).unwrap().unwrap();
+    let raise = |(id, it): (&u64, &Member)| (*id, Member { level: LEVEL_OLDEST, ..it.clone() });
+    append_membership(n1.dir.path(), BTreeMap::from_iter(logged.nodes().map(raise)).into()).await;
+    assert_all_serve_and_close(join_all([&n1, &n2].map(OldMember::open)).await).await;
 }
 
 /// Returns the directory of a node that this build has started and stopped.

@@ -363,7 +363,7 @@ def compare_with_etcd(survey):
 
 
 def upgrade(survey):
-    """The voter has the data of 0.6.0. With BASELINE_HEARTHD, it also runs that release."""
+    """The voter has the data of 0.6.0. With BASELINE_HEARTHD, it runs the previous release."""
     voter = survey.voter
     voter.data_dir.mkdir()
     run("tar", "-xzof", ROOT / "raft/tests/fixtures/0.6.0/data.tar.gz", cwd=voter.data_dir)

@@ -149,7 +149,6 @@ fn role_and_upgrade_cases() -> Cases {
         ("upgrade --commit --yes", vec![status_reply(12, &[Some(12); 3], "host"), latest(12)]),
         ("upgrade", with_old_leader()),
         ("upgrade --commit --yes", with_old_leader()),
-        ("upgrade --commit --yes", vec![status_reply(10, &LEVELS, "host")]),
     ]
 }
 

@@ -4,7 +4,7 @@ use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::error::{Code, Error, Outcome};
 use hearth_client::membership::{ChangeMode, MembershipChange};
-use hearthdb_model::level::{LEVEL_LATEST, LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_model::level::LEVEL_LATEST;
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
@@ -54,14 +54,6 @@ impl Upgrade {
     /// Prints the upgrade status, or commits the upgrade.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let cluster = client.cluster().await?;
-        // Only the CLI of a release knows which clients its level would lock out.
-        if cluster.level < LEVEL_OLDEST {
-            return Err(Failure::Failed(format!(
-                "the cluster is at feature level {}, and this version upgrades only from level \
-                 {LEVEL_OLDEST}. {UPGRADE_ADVICE}",
-                cluster.level
-            )));
-        }
         if self.commit {
             self.raise_level(&cluster, client, output).await
         } else {

@@ -1,5 +1,7 @@
 //! Membership changes that the leader makes automatically.
 //!
+//! - A cluster below [`LEVEL_OLDEST`] is raised to that level once every member is reachable and
+//!   runs a supported release.
 //! - A member that is being replaced is removed once its replacement has caught up. The replacement
 //!   takes over its role.
 //! - Learners with the voter role are promoted once they have caught up, provided that this results
@@ -12,9 +14,10 @@
 
 use std::collections::BTreeSet;
 
+use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::types::member::MemberRole;
 
-use crate::membership::plan::{Members, MembershipView};
+use crate::membership::plan::{Members, MembershipView, feature_level};
 use crate::messages::member_change::quorum;
 
 /// Maximum number of voters for automatic promotion. Every write waits for a majority of them.
@@ -37,10 +40,21 @@ impl Autopilot<'_> {
     /// Returns the reason for the next change and the resulting members, or `None` if no change is
     /// needed.
     pub(super) fn next_change(&self) -> Option<(String, Members)> {
-        self.update_addresses()
+        self.raise_level()
+            .or_else(|| self.update_addresses())
             .or_else(|| self.complete_replacement())
             .or_else(|| self.remove_dead_voter())
             .or_else(|| self.promote_learners())
+    }
+
+    fn raise_level(&self) -> Option<(String, Members)> {
+        let level = feature_level(&self.view.members);
+        if level >= LEVEL_OLDEST || !self.view.upgrade_blockers().is_empty() {
+            return None;
+        }
+        let mut next = self.view.members.clone();
+        next.all.values_mut().for_each(|member| member.level = LEVEL_OLDEST);
+        Some((format!("raise the feature level from {level} to {LEVEL_OLDEST}"), next))
     }
 
     fn update_addresses(&self) -> Option<(String, Members)> {

@@ -11,6 +11,25 @@ fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)>
 }
 
 #[test]
+fn raises_an_old_cluster_as_far_as_necessary_once_every_member_is_new() {
+    for level in 7..=12 {
+        let mut view = make_view(4, 3, &[]);
+        view.members.all.values_mut().for_each(|member| member.level = level);
+        let next_level = |view: &_| next_change(view, &[]).map(|(_, next)| feature_level(&next));
+        let expected = (level < 11).then_some(11);
+        assert_eq!(next_level(&view), expected);
+        view.outdated_members.insert(4);
+        assert_eq!(next_level(&view), None);
+        view.outdated_members.clear();
+        view.reachable.remove(&4);
+        assert_eq!(next_level(&view), None);
+        // No node has the data of a reserved member.
+        view.members.all.get_mut(&4).unwrap().reserved = true;
+        assert_eq!(next_level(&view), expected);
+    }
+}
+
+#[test]
 fn promotion_keeps_voter_count_odd() {
     let cases = [
         (make_view(1, 1, &[]), None),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
+use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::data_dir::{DataDir, Identity};
 use tokio::time::Instant;
@@ -18,10 +18,8 @@ use crate::membership::bootstrap::policy::{BootstrapError, WAIT_LOG_INTERVAL, wa
 use crate::membership::join::discovery;
 use crate::messages::join::{JoinRequest, JoinResponse, ReservationV1};
 use crate::messages::member_change_error::ChangeError;
-use crate::transport::handshake::client::{ConnectError, is_same_cluster};
-use crate::transport::handshake::message::{
-    Channel, HandshakeRejection, HandshakeV1, LocalIdentity, PROTOCOL_VERSION_MIN,
-};
+use crate::transport::handshake::client::is_same_cluster;
+use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::serve_handshakes;
 use crate::transport::rpc::link::CallError;
@@ -202,65 +200,10 @@ impl JoinClient {
             Ok((ResponseV1::Application(other), _)) => match own.check(Some(other.required_name()))
             {
                 Err(reason) => Ok(Some(JoinResponse::Rejected(ChangeError::Impossible(reason)))),
-                Ok(()) => self.check_level(address, cluster_id).await,
+                Ok(()) => Ok(None),
             },
             Ok(_) => Ok(None),
             Err(error) => Err(error),
-        }
-    }
-
-    /// Keeps this node from becoming a voter of a cluster in which it would stop.
-    ///
-    /// A leader does not tell its feature level to an empty node, but checks a caller's level
-    /// before its ID. Claiming the ID 0, which no member has, thus reveals it and changes nothing.
-    async fn check_level(
-        &self,
-        address: &str,
-        cluster_id: u128,
-    ) -> Result<Option<JoinResponse>, CallError> {
-        let probe =
-            JoinRequest { level: LEVEL_OLDEST - 1, reserved_id: Some(0), ..self.request.clone() };
-        Ok(match self.send_request(address, cluster_id, probe).await? {
-            JoinResponse::Rejected(ChangeError::LevelTooLow(_)) => None,
-            JoinResponse::Rejected(ChangeError::UnknownMember { .. }) => {
-                Some(JoinResponse::Rejected(ChangeError::LevelTooLow(format!(
-                    "the cluster is below feature level {LEVEL_OLDEST}, which this version \
-                     requires. {UPGRADE_ADVICE}"
-                ))))
-            }
-            undecided => Some(undecided),
-        })
-    }
-
-    /// Returns whether the leader of `cluster_id` confirms within `timeout` that the cluster is below
-    /// [`LEVEL_OLDEST`].
-    pub(crate) async fn is_cluster_outdated(&self, cluster_id: u128, timeout: Duration) -> bool {
-        let mut queries: FuturesUnordered<_> =
-            self.seeds.iter().map(|seed| self.query_outdated(&seed.peer, cluster_id)).collect();
-        tokio::time::timeout(timeout, queries.next()).await == Ok(Some(true))
-    }
-
-    /// Repeats [`JoinClient::check_level`] through the node at `address` until a leader decides.
-    async fn query_outdated(&self, address: &str, cluster_id: u128) -> bool {
-        // A member that is too old to talk to has kept the cluster from committing that level.
-        let handshake = HandshakeV1::new(Channel::Bootstrap, cluster_id, 0, &self.request.name, 0);
-        if let Err(ConnectError::Rejected { rejection, .. }) =
-            self.registry.connect(address, &handshake).await
-            && let HandshakeRejection::Version { supported_max, .. } = rejection
-            && supported_max < PROTOCOL_VERSION_MIN
-        {
-            return true;
-        }
-        let mut leader = None;
-        loop {
-            let redirect = leader.take();
-            match self.check_level(redirect.as_deref().unwrap_or(address), cluster_id).await {
-                Ok(None) => return false,
-                Ok(Some(JoinResponse::Rejected(ChangeError::LevelTooLow(_)))) => return true,
-                Ok(Some(JoinResponse::Redirect(address))) => leader = Some(address),
-                Ok(Some(_)) | Err(_) => {}
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
@@ -348,8 +291,8 @@ impl JoinClient {
             name: self.request.name.clone(),
             initial_members: members.map(|(id, member)| (id, member.into())).collect(),
             pending_members,
-            // The previous release still opens such a directory, and so does this one after a crash
-            // amid the entries of a lower level.
+            // The previous release still opens such a directory. After a crash amid the entries of a
+            // lower level, this one does not wait for the other members.
             feature_level: LEVEL_OLDEST,
         }
     }

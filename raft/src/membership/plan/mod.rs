@@ -475,6 +475,17 @@ impl MembershipView {
         Ok(Some(id))
     }
 
+    /// Returns the names of the members that keep the feature level from being raised.
+    pub(super) fn upgrade_blockers(&self) -> Vec<&str> {
+        // Ignore what an unreachable member reported earlier. It may have been stopped for a
+        // downgrade.
+        let blocks_upgrade =
+            |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
+        let blocking =
+            self.members.all.iter().filter(|(id, member)| !member.reserved && blocks_upgrade(id));
+        blocking.map(|(_, member)| member.name.as_str()).collect()
+    }
+
     fn check_upgrade(&self, request: &ChangeRequest) -> Result<(), ChangeError> {
         let current = feature_level(&self.members);
         if current >= LEVEL_LATEST {
@@ -482,13 +493,7 @@ impl MembershipView {
                 "the cluster is already at the latest feature level, {current}"
             )));
         }
-        // Ignore what an unreachable member reported earlier. It may have been stopped for a
-        // downgrade.
-        let blocks_upgrade =
-            |id: &u64| self.outdated_members.contains(id) || !self.reachable.contains(id);
-        let blocking =
-            self.members.all.iter().filter(|(id, member)| !member.reserved && blocks_upgrade(id));
-        let blocking: Vec<&str> = blocking.map(|(_, member)| member.name.as_str()).collect();
+        let blocking = self.upgrade_blockers();
         if !blocking.is_empty() {
             let blocking = blocking.join(", ");
             return Err(ChangeError::LevelTooLow(format!(
@@ -523,7 +528,7 @@ impl MembershipView {
     }
 }
 
-fn feature_level(members: &Members) -> u16 {
+pub(super) fn feature_level(members: &Members) -> u16 {
     cluster_feature_level(members.all.values())
 }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearthdb_state::command::level::LEVEL_OLDEST;
 use hearthdb_state::types::member::MemberRole;
 use hearthdb_state::types::raft::Membership;
 use openraft::async_runtime::WatchReceiver;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use crate::consensus::election_gate::ElectionBlocker;
 use crate::consensus::state_machine::latest_membership;
 use crate::membership::autopilot::Autopilot;
-use crate::membership::plan::{AddressConflict, Members, MembershipView};
+use crate::membership::plan::{AddressConflict, Members, MembershipView, feature_level};
 use crate::membership::reconfiguration::{BACKGROUND_CHANGE_TIMEOUT, MembershipManager};
 use crate::messages::member_change_error::ChangeError;
 use crate::transport::handshake::message::Channel;
@@ -113,6 +114,7 @@ impl MembershipManager {
             return Ok(());
         }
         self.warn_about_address_conflicts(view);
+        self.warn_if_level_cannot_be_raised(view);
         let remove_after = self.options.remove_dead_after;
         let is_dead =
             |id: &u64| remove_after.is_some_and(|after| self.unreachable_for(*id) >= after);
@@ -177,6 +179,21 @@ impl MembershipManager {
                      peer_advertise on {name} and restart it"
                 );
             }
+        }
+    }
+
+    fn warn_if_level_cannot_be_raised(&self, view: &MembershipView) {
+        let level = feature_level(&view.members);
+        if level < LEVEL_OLDEST
+            && let blocked_by = view.upgrade_blockers().join(", ")
+            && !blocked_by.is_empty()
+            && self.peers.registry.log_throttle.should_log(format!("level: {blocked_by}"))
+        {
+            tracing::warn!(
+                blocked_by,
+                "the cluster is at feature level {level}, and serves nothing until it is raised to \
+                 {LEVEL_OLDEST}. Start every member with this version"
+            );
         }
     }
 

@@ -2,29 +2,25 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use hearthdb_io::fs;
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity, LOG_DIR};
 use hearthdb_storage::disk::space::DiskMonitor;
-use hearthdb_storage::disk::{staging_dir, upgrade};
+use hearthdb_storage::disk::staging_dir;
 use parking_lot::Mutex;
 
 use crate::membership::bootstrap::policy::{BootstrapError, assign_ids};
 use crate::membership::bootstrap::{self, EmptyNode};
 use crate::membership::join::client::JoinClient;
 use crate::messages::join::JoinRequest;
-use crate::store::errors::{OpenError, run_blocking};
+use crate::store::errors::OpenError;
 use crate::store::options::StoreOptions;
 use crate::store::repair::refusal;
-use crate::store::startup::{cluster_id_check, storage};
+use crate::store::startup::{cluster_id_check, storage, upgrade_wait};
 use crate::transport::handshake::registry::{NodeAddresses, PeerRegistry};
 use crate::transport::socket::tcp::TcpListener;
-
-/// Time for which a node with an outdated directory waits for a leader to report the feature level.
-const LEVEL_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The progress of a node toward membership, as its data directory records it.
 pub(super) enum StoredIdentity {
@@ -79,8 +75,9 @@ impl LocalNode {
         let peer_registry = options.new_peer_registry();
         if let StoredIdentity::Joined(identity) = &stored {
             refusal::check_marker(data_dir.path())?;
-            check_level(options, identity, &data_dir, &peer_registry).await?;
             cluster_id_check::check(options, identity, &data_dir, &peer_registry, listener).await?;
+            upgrade_wait::wait_for_members(options, identity, &data_dir, &peer_registry, listener)
+                .await?;
         }
         // Before any storage is opened, which may need the space of the ballast file.
         let disk = DiskMonitor::new(&options.data_dir, options.disk_free_min)
@@ -110,30 +107,6 @@ impl LocalNode {
         let aside_directories = report_aside_directories(data_dir.path())?;
         Ok(Self { identity, peer_registry, disk, data_dir, aside_directories })
     }
-}
-
-/// Fails, before any file changes, if the cluster has not committed the previous release's upgrade.
-///
-/// Without a leader, the node starts: it may have missed the commit, and the quorum may depend on
-/// it. Its first linearizable read then checks the level.
-async fn check_level(
-    options: &StoreOptions,
-    identity: &Identity,
-    data_dir: &Arc<DataDir>,
-    registry: &Arc<PeerRegistry>,
-) -> Result<(), OpenError> {
-    let path = data_dir.path().to_owned();
-    let own_identity = identity.clone();
-    let outdated = run_blocking(move || Ok(upgrade::find_outdated(&path, &own_identity))).await??;
-    let Some(outdated) = outdated else { return Ok(()) };
-    let seeds = outdated.other_members;
-    let client = JoinClient { seeds, ..options.join_client(Arc::clone(data_dir), registry) };
-    if client.seeds.is_empty()
-        || client.is_cluster_outdated(identity.cluster_id, LEVEL_QUERY_TIMEOUT).await
-    {
-        return Err(outdated.refusal.into());
-    }
-    Ok(())
 }
 
 /// Creates the empty storage, and returns once the node is a member.

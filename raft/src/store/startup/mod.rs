@@ -1,7 +1,8 @@
 //! Store startup, in this order:
 //!
 //! 1. Check and lock the data directory.
-//! 2. `identity`: verify the node's identity, or join or bootstrap a cluster.
+//! 2. `identity`: verify the node's identity, or join or bootstrap a cluster. With the files of an
+//!    old release, wait for the other members (`upgrade_wait`).
 //! 3. `replica`: load and repair the log and the checkpoint, and start Raft.
 //! 4. `components`: create the components that handle requests.
 //! 5. `tasks`: serve peers, and spawn the background tasks.
@@ -17,6 +18,7 @@ mod metrics;
 mod replica;
 pub(crate) mod storage;
 mod tasks;
+mod upgrade_wait;
 
 use std::sync::Arc;
 
@@ -43,11 +45,12 @@ impl RaftStore {
     ///
     /// Returns once Raft is running, which may be before there is a leader. With an empty
     /// directory, the cluster must be formed first, which can take as long as the other nodes need
-    /// to start. With a corrupt checkpoint, waits until another member has supplied its own.
+    /// to start. With a corrupt checkpoint, waits until another member has supplied its own. With
+    /// the files of an old release, waits until every member runs a supported one.
     ///
     /// # Errors
     /// Returns an [`OpenError`]. Nothing on disk is changed until the directory is confirmed to
-    /// belong to this node, and to be recent enough.
+    /// belong to this node, and not to be from a newer release.
     pub fn open(
         options: StoreOptions,
         listener: TcpListener,

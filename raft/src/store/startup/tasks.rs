@@ -302,13 +302,8 @@ impl RaftStore {
         }));
     }
 
-    /// Stops the node if its log lost acknowledged entries, or if the cluster is too old or another
-    /// application's.
+    /// Stops the node if its log lost acknowledged entries, or if the cluster is another application's.
     fn spawn_cluster_checks(&mut self, context: &TaskContext) {
-        let (reads, failure) = (Arc::clone(&self.read_barrier), context.failure.clone());
-        self.spawn(async move {
-            failure.send_replace(Some(reads.wait_for_unsupported_level().await));
-        });
         if let Some(own) = self.options.application.clone() {
             let monitor = ApplicationMonitor {
                 own,

@@ -15,7 +15,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hearthdb_io::codec::MIGRATION_ADVICE;
-use hearthdb_state::command::level::{LEVEL_LATEST, UPGRADE_ADVICE};
+use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +24,13 @@ use crate::transport::frame::FRAME_BYTES_MAX;
 /// The protocol version of release 0.2.0. Lower ones belonged to unreleased builds.
 const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
-pub(crate) const PROTOCOL_VERSION_MIN: u16 = 14;
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 16;
 /// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=16;
+
+/// The remedy for a peer that is older than the previous release.
+const UPGRADE_ADVICE: &str = "A rolling upgrade needs Hearth 0.7.0. From an earlier release, stop \
+    every member, and start them all with this version";
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -344,12 +348,14 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 14, supported_max: 16 });
+        let unsupported = Rejected(Version { supported_min: 16, supported_max: 16 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
             (append(7, "n1", 2), Accepted { version: 16 }),
-            (versions(13, 14), Accepted { version: 14 }),
+            // Releases 0.7.0 and 0.6.0.
+            (versions(14, 16), Accepted { version: 16 }),
+            (versions(13, 14), unsupported.clone()),
             (versions(10, 17), Accepted { version: 16 }),
             (versions(12, 13), unsupported.clone()),
             (versions(17, 17), unsupported.clone()),
@@ -384,8 +390,8 @@ mod tests {
 
     #[test]
     fn mismatch_with_an_earlier_release_names_the_remedy() {
-        // The versions of release 0.5.0.
-        assert!(version_mismatch(12, 13).ends_with(UPGRADE_ADVICE));
+        // The versions of release 0.6.0.
+        assert!(version_mismatch(13, 14).ends_with(UPGRADE_ADVICE));
     }
 
     /// Every future version must be able to decode these bytes.

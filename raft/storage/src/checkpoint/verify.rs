@@ -100,16 +100,10 @@ pub(crate) fn check_version(dir: &Path) -> io::Result<()> {
         }
         break;
     }
-    stored_level(dir).map(drop)
-}
-
-/// Returns the feature level of the checkpoint in `dir`, even of a discarded one, or `None` if it
-/// has no members. Fails like [`stored_membership`].
-pub(crate) fn stored_level(dir: &Path) -> io::Result<Option<u16>> {
-    if let Some((_, position)) = discard::load(dir)? {
-        return Ok(position.meta().last_membership.nodes().map(|(_, member)| member.level).min());
+    if discard::load(dir)?.is_none() {
+        stored_membership(dir)?;
     }
-    Ok(stored_membership(dir)?.nodes().map(|(_, member)| member.level).min())
+    Ok(())
 }
 
 /// Returns the log index of the last entry in the checkpoint in `dir`, or 0 if there is none.

@@ -22,12 +22,10 @@ use std::time::SystemTime;
 
 use hearthdb_io::fs::{self, remove_if_exists};
 use hearthdb_io::threads::blocking::blocking;
-use hearthdb_state::command::level::LEVEL_OLDEST_ON_DISK;
 
 use crate::disk::data_dir::{
     BOOT_CLOCK_FILE, CLOCK_FILE, CONFIRMED_FILE, DataDir, DataDirError, IDENTITY_FILE, LOG_DIR,
     QUARANTINE_FILE, REFUSAL_FILE, SPARE_DIR, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE,
-    read_identity,
 };
 use crate::disk::files::sync_directory;
 use crate::disk::ownership::check_single_cluster;
@@ -143,11 +141,7 @@ pub fn recover_interrupted_replacement(dir: &Path) -> Result<(), DataDirError> {
     let io_error = DataDirError::io_in(dir);
     let staging_path = dir.join(STAGING_DIR);
     let pending = find_pending(dir).map_err(io_error)?.map(|(path, _)| path);
-    // A replacement that this build committed may have moved the log that had the level.
-    let staged = pending.as_deref().map(read_identity);
-    if !matches!(staged, Some(Ok(Some(it))) if it.feature_level >= LEVEL_OLDEST_ON_DISK) {
-        std::iter::once(dir).chain(pending.as_deref()).try_for_each(check_level)?;
-    }
+    std::iter::once(dir).chain(pending.as_deref()).try_for_each(check_level)?;
     if pending.is_none() && !staging_path.try_exists().map_err(io_error)? {
         return Ok(());
     }

@@ -24,7 +24,7 @@ use hearthdb_state::types::raft::{Entry, Payload};
 use crate::disk::files::{RemoveOnDrop, sync_directory};
 use crate::log::entries::Position;
 use crate::log::frame::{self, Frame, HEADER_BYTES, Header};
-use crate::log::metadata::{self, LogMetadataV1, MetadataFiles};
+use crate::log::metadata::{LogMetadataV1, MetadataFiles};
 use crate::log::records::{self, HardState, PriorStateV1, Record};
 use crate::log::recovery::{self, ExpectedFrame};
 use crate::log::segment::{self, PREAMBLE_BYTES, Preamble, Segment, write_exact};
@@ -148,12 +148,6 @@ pub(crate) fn last_members(dir: &Path) -> io::Result<Vec<(u64, Member)>> {
         }
     }
     Ok(Vec::new())
-}
-
-/// Returns whether `dir` has a log without the metadata files, which release 0.4.0 introduced.
-pub(crate) fn predates_metadata(dir: &Path) -> io::Result<bool> {
-    let [first, second] = metadata::paths(dir);
-    Ok(!segment::list_files(dir)?.is_empty() && !first.try_exists()? && !second.try_exists()?)
 }
 
 /// An entry whose record is intact.

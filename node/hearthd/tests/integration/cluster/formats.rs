@@ -1,5 +1,5 @@
-//! This build must read the data directory of the previous release and the backup of every release,
-//! and respond as that release did. `.ci/write-fixtures` writes the fixtures and describes them.
+//! This build must read the data directory and the backup of every release, and respond as that
+//! release did. `.ci/write-fixtures` writes the fixtures and describes them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,8 +13,6 @@ use serde_json::{Value, json};
 use crate::fixture::next_event;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../raft/tests/fixtures");
-/// Releases whose data directories are refused; see `raft/tests/integration/upgrade.rs`.
-const BACKUP_ONLY: [&str; 4] = ["0.2.0", "0.3.0", "0.4.0", "0.5.0"];
 
 /// Returns the fixture directory of each release.
 fn releases() -> Vec<PathBuf> {
@@ -97,14 +95,16 @@ async fn assert_recorded_responses(node: &Node, path: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opens_the_data_directory_of_the_previous_release() {
-    let is_supported = |release: &PathBuf| !BACKUP_ONLY.iter().any(|it| release.ends_with(it));
-    for release in releases().into_iter().filter(is_supported) {
+async fn opens_the_data_directory_of_every_release() {
+    for release in releases() {
         let mut cluster = prepare_node();
         let responses = release.join("data.jsonl");
         unpack(&release, &cluster.node(0).data_dir);
         cluster.restart(0).await.unwrap();
         assert_recorded_responses(cluster.node(0), &responses).await;
+        let status = cluster.node(0).client.get("v1/cluster").await.unwrap().json().unwrap();
+        let stored_level = identity_level(&cluster.node(0).data_dir).as_u64().unwrap();
+        assert_eq!(status["level"], stored_level.max(11), "{release:?}");
 
         // The log does not start at the beginning, so a new member needs a snapshot, which consists
         // of the release's files.
@@ -137,9 +137,12 @@ async fn restores_the_backup_of_every_release() {
 /// Returns the format lines of a backup and of a data directory, which has the feature level.
 fn format_numbers(backup: &[u8], data_dir: &Path) -> (String, Value) {
     let line = backup.split(|byte| *byte == b'\n').next().unwrap();
+    (line.escape_ascii().to_string(), identity_level(data_dir))
+}
+
+fn identity_level(data_dir: &Path) -> Value {
     let identity = fs::read(data_dir.join("identity.json")).unwrap();
-    let identity: Value = serde_json::from_slice(&identity).unwrap();
-    (line.escape_ascii().to_string(), identity["format"].clone())
+    serde_json::from_slice::<Value>(&identity).unwrap()["format"].clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

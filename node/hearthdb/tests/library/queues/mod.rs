@@ -4,6 +4,7 @@ mod deployments;
 mod faults;
 mod interruptions;
 mod keys;
+mod old_release;
 mod schedules;
 
 use std::collections::BTreeSet;

@@ -5,7 +5,6 @@ use std::path::Path;
 
 use hearthdb_io::codec::MIGRATION_ADVICE;
 use hearthdb_io::storage_error::is_newer_version;
-use hearthdb_state::command::level::{LEVEL_OLDEST, UPGRADE_ADVICE};
 
 /// The reason why a data directory cannot be used. Every message is a single line that includes the
 /// remedy.
@@ -74,18 +73,6 @@ pub enum DataDirError {
         path: String,
         /// The format in its identity file.
         found: u16,
-    },
-    /// The directory has not completed the upgrade to the previous release.
-    #[error(
-        "data_dir {path} is at feature level {level}, but this version requires level \
-         {LEVEL_OLDEST}; it was left untouched. {UPGRADE_ADVICE}. If other members are already \
-         at level {LEVEL_OLDEST}, move the contents of data_dir elsewhere so that this node joins again"
-    )]
-    UpgradeRequired {
-        /// Path of the directory.
-        path: String,
-        /// The highest feature level in its files.
-        level: u16,
     },
     /// The directory has a feature level or a format of a newer release.
     #[error(
