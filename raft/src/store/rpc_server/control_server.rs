@@ -19,7 +19,7 @@ use crate::transport::frame::Frame;
 use crate::transport::handshake::message::HandshakeV1;
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::rpc::message::{
-    RequestV1, ResponseV1, VoteRequestV1, transfer_leader_request,
+    CapacityV2, RequestV1, ResponseV1, VoteRequestV1, transfer_leader_request,
 };
 
 impl RpcServer {
@@ -132,6 +132,10 @@ impl RpcServer {
             RequestV1::CurrentVote => self.report_vote(),
             RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
             RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),
+            RequestV1::CapacityV2 => ResponseV1::CapacityV2(CapacityV2 {
+                capacity: self.status.capacity(),
+                is_short_of_memory: self.state.memory_pressure().is_short(),
+            }),
             RequestV1::Connectivity => {
                 ResponseV1::Connectivity(self.peers.connectivity.own_report.lock().clone())
             }

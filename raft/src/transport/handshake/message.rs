@@ -26,7 +26,7 @@ const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 16;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=16;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=17;
 
 /// The remedy for a peer that is older than the previous release.
 const UPGRADE_ADVICE: &str = "A rolling upgrade needs Hearth 0.7.0. From an earlier release, stop \
@@ -348,17 +348,17 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 16, supported_max: 16 });
+        let unsupported = Rejected(Version { supported_min: 16, supported_max: 17 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
-            (append(7, "n1", 2), Accepted { version: 16 }),
+            (append(7, "n1", 2), Accepted { version: 17 }),
             // Releases 0.7.0 and 0.6.0.
             (versions(14, 16), Accepted { version: 16 }),
             (versions(13, 14), unsupported.clone()),
-            (versions(10, 17), Accepted { version: 16 }),
+            (versions(10, 18), Accepted { version: 17 }),
             (versions(12, 13), unsupported.clone()),
-            (versions(17, 17), unsupported.clone()),
+            (versions(18, 18), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
@@ -371,7 +371,7 @@ mod tests {
 
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
-        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 16 });
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 17 });
         assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 

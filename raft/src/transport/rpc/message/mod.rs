@@ -32,7 +32,8 @@ pub(crate) use crate::transport::rpc::message::replication::{
     AppendResultV1, AppendV1, StreamAppendV1, snapshot_meta,
 };
 pub(crate) use crate::transport::rpc::message::report::{
-    CapacityV1, ConnectivityV1, CoverageV1, DigestV1, LogSampleV1, StateHashV1, StatusV1,
+    CapacityV1, CapacityV2, ConnectivityV1, CoverageV1, DigestV1, LogSampleV1, StateHashV1,
+    StatusV1,
 };
 
 /// A request to a peer. Slices borrow from the frame.
@@ -149,6 +150,8 @@ pub(crate) enum RequestV1<'a> {
         name: &'a str,
         application: &'a str,
     },
+    /// A [`RequestV1::Capacity`] for the newer report. Since protocol version 17.
+    CapacityV2,
 }
 
 impl RequestV1<'_> {
@@ -187,6 +190,7 @@ impl RequestV1<'_> {
             | Self::Application
             | Self::Policy { .. }
             | Self::ClaimApplicationMember { .. } => PROTOCOL_VERSION_MIN,
+            Self::CapacityV2 => 17,
         }
     }
 }
@@ -238,6 +242,7 @@ pub(crate) enum ResponseV1 {
     AsideDirectories(Vec<String>),
     Application(ApplicationV1),
     Policy(Box<PolicyV1>),
+    CapacityV2(CapacityV2),
 }
 
 #[cfg(test)]

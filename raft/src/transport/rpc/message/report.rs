@@ -43,6 +43,14 @@ pub(crate) struct CapacityV1 {
     pub(crate) needs_snapshot_after: Option<u64>,
 }
 
+/// The capacity report since protocol version 17.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct CapacityV2 {
+    pub(crate) capacity: CapacityV1,
+    /// See [`crate::store::maintenance::defragmenter`].
+    pub(crate) is_short_of_memory: bool,
+}
+
 /// A node's self-reported status.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct StatusV1 {

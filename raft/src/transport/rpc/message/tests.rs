@@ -35,6 +35,15 @@ use crate::transport::handshake::message::{
 use crate::transport::rpc::message::replication::EntryV1;
 
 const VOTE: VoteV1 = VoteV1 { term: 3, node_id: 2, committed: true };
+const CAPACITY: CapacityV1 = CapacityV1 {
+    disk_free_bytes: 258,
+    disk_free_min: 1,
+    data_bytes_max: 2,
+    memory_bytes_max: 5,
+    applied_index: 3,
+    can_lead: true,
+    needs_snapshot_after: Some(4),
+};
 const DIGEST: DigestV1 = DigestV1 { recomputed: 1, incremental: 2 };
 const LOG_ID: Option<LogIdV1> = Some(LogIdV1 { term: 3, index: 258 });
 
@@ -158,6 +167,7 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("renew sessions", RequestV1::RenewSessions { sender_vote: VOTE, ids: vec![258] }),
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
+        ("capacity 2", RequestV1::CapacityV2),
         ("connectivity", RequestV1::Connectivity),
         ("claim member", RequestV1::ClaimMember { name: "n1" }),
         (
@@ -394,17 +404,10 @@ fn responses() -> Samples<ResponseV1> {
         ("admin", ResponseV1::Admin(Bytes::from_static(b"an answer"))),
         ("state differs", ResponseV1::StateDiffers),
         ("session time left", ResponseV1::SessionTimeLeft(Some(258))),
+        ("capacity", ResponseV1::Capacity(CAPACITY)),
         (
-            "capacity",
-            ResponseV1::Capacity(CapacityV1 {
-                disk_free_bytes: 258,
-                disk_free_min: 1,
-                data_bytes_max: 2,
-                memory_bytes_max: 5,
-                applied_index: 3,
-                can_lead: true,
-                needs_snapshot_after: Some(4),
-            }),
+            "capacity 2",
+            ResponseV1::CapacityV2(CapacityV2 { capacity: CAPACITY, is_short_of_memory: true }),
         ),
         ("precedence, yields", ResponseV1::Precedence(PrecedenceV1::Yields)),
         ("precedence, continues", ResponseV1::Precedence(PrecedenceV1::Continues)),
