@@ -33,6 +33,12 @@ type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 impl StateMachine {
     /// Applies and drains `batch`, in several steps if its changes are large.
     async fn apply_all(&mut self, batch: &mut Vec<PendingEntry>) -> io::Result<()> {
+        for (entry, responder) in batch.iter_mut() {
+            // An entry that this node has proposed was admitted then.
+            if responder.is_none() {
+                self.handle.memory_pressure().admit(entry.commands()).await;
+            }
+        }
         let _guard = self.handle.lock_apply().await;
         if !batch.is_empty() {
             self.apply_with_io(batch).await?;

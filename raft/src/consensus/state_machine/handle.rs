@@ -42,6 +42,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 use crate::consensus::state_machine::slot::{Absent, Slot};
+use crate::consensus::memory_pressure::MemoryPressure;
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -78,6 +79,8 @@ struct Shared {
     data_bytes: AtomicU64,
     memory_bytes: AtomicU64,
     tombstone_bytes: AtomicU64,
+    freed_bytes: AtomicU64,
+    memory_pressure: MemoryPressure,
     cached_responses: AtomicU64,
     cached_response_bytes: AtomicU64,
     clock_ms: AtomicU64,
@@ -275,10 +278,20 @@ impl StateHandle {
         )
     }
 
+    /// Returns [`State::freed_bytes`] as of the last applied entry.
+    pub(crate) fn freed_bytes(&self) -> u64 {
+        self.0.freed_bytes.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn memory_pressure(&self) -> &MemoryPressure {
+        &self.0.memory_pressure
+    }
+
     fn publish_memory_usage(&self, state: &State) {
         let (shared, order) = (&self.0, Ordering::Relaxed);
         shared.memory_bytes.store(state.memory_bytes, order);
         shared.tombstone_bytes.store(state.history.tombstone_bytes, order);
+        shared.freed_bytes.store(state.freed_bytes, order);
     }
 
     /// Returns the number of cached responses and their memory usage in bytes, as of the last
