@@ -44,7 +44,9 @@ impl State {
             let bytes = (name.len() + old.len()) as u64;
             assert!(self.data_bytes >= bytes, "the age list was not counted");
             self.data_bytes -= bytes;
-            self.memory_bytes -= memory::age_list_bytes(name, old.len());
+            let memory_bytes = memory::age_list_bytes(name, old.len());
+            self.memory_bytes -= memory_bytes;
+            self.freed_bytes += memory_bytes;
             self.hash = self.hash.wrapping_sub(old.hash);
             self.dirty.mark_age_list(name, Some(&old));
         }

@@ -2,6 +2,8 @@
 
 use imbl::Vector;
 
+use crate::state::memory::{AGE_CHUNK_BYTES, INLINE_AGES_MAX};
+
 /// A list of ages in insertion order. The cost of an append does not depend on the list's length.
 #[derive(Debug, Clone)]
 pub struct AgeList {
@@ -49,6 +51,18 @@ impl AgeList {
     /// Returns the ages starting at index `start`.
     pub fn iter_from(&self, start: usize) -> impl Iterator<Item = u8> + '_ {
         self.ages.focus().narrow(start.min(self.ages.len())..).into_iter().copied()
+    }
+
+    /// Passes `visit` the address and the size of each chunk of ages that has its own allocation.
+    pub(super) fn visit_chunks(&self, mut visit: impl FnMut(usize, u64)) {
+        if self.len() > INLINE_AGES_MAX {
+            self.ages.leaves().for_each(|chunk| visit(chunk.as_ptr().addr(), AGE_CHUNK_BYTES));
+        }
+    }
+
+    /// Returns a copy that shares no memory with this list.
+    pub(super) fn reallocated(&self) -> Self {
+        Self { ages: self.iter().collect(), ..*self }
     }
 
     /// Returns the revision that created the list.

@@ -69,6 +69,9 @@ pub struct State {
     /// The most memory that the keys, sessions, locks, tokens and age lists take, in bytes. Derived
     /// from `keys` and `ages`. `storage.memory_bytes_max` limits it.
     pub memory_bytes: u64,
+    /// The memory of all keys and age lists that this copy of the state has replaced or removed, in bytes.
+    /// It differs between nodes, and bounds the [gaps](crate::state::defragmentation) that they have left.
+    pub freed_bytes: u64,
     /// See [`State::revision`].
     pub revision: u64,
     /// A hash of all keys, ages and cached responses. It is identical on every replica at the same

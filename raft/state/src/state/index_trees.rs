@@ -99,9 +99,24 @@ impl IndexTrees {
         self.expiries.range(&KeyRange { start, end })
     }
 
+    /// Returns all trees.
+    pub(super) fn trees(&self) -> impl Iterator<Item = &KeyIndex> {
+        self.by_id.values().chain([&self.expiries])
+    }
+
+    /// Returns the tree of an index, unless it is empty. The caller must not change its entries.
+    pub(super) fn index_mut(&mut self, id: IndexId) -> Option<&mut KeyIndex> {
+        self.by_id.get_mut(&id)
+    }
+
+    /// The same for the expiry order.
+    pub(super) fn expiries_mut(&mut self) -> &mut KeyIndex {
+        &mut self.expiries
+    }
+
     /// Returns the number of entries in all trees.
     pub(crate) fn entry_count(&self) -> usize {
-        self.by_id.values().map(KeyIndex::len).sum::<usize>() + self.expiries.len()
+        self.trees().map(KeyIndex::len).sum()
     }
 
     /// Returns the hash of each index entry's record, or a different number if it is misplaced.

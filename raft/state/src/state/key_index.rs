@@ -24,6 +24,7 @@ use std::{fmt, slice};
 use triomphe::Arc;
 
 use crate::command::key::{Key, KeyRange};
+use crate::state::memory::{allocation_bytes, name_bytes};
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
 
@@ -491,6 +492,79 @@ impl KeyIndex {
                 }
                 children[index].1.leaf_at(rank)
             }
+        }
+    }
+}
+
+/// The allocations that a node had before it was moved. They refer to no record or child.
+pub(super) struct OldNode {
+    _node: Arc<Node>,
+    _separators: Vec<Key>,
+}
+
+/// The nodes as allocations, for [`crate::state::defragmentation`].
+impl KeyIndex {
+    /// Passes `visit` every subtree and its depth, given that of this one.
+    pub(super) fn visit_nodes<'a>(&'a self, depth: usize, visit: &mut impl FnMut(&'a Self, usize)) {
+        visit(self, depth);
+        if let Node::Branch(children) = &*self.node {
+            children.iter().for_each(|(_, child)| child.visit_nodes(depth + 1, visit));
+        }
+    }
+
+    /// Passes `visit` the address and the size of each allocation of the root.
+    pub(super) fn visit_allocations(&self, visit: &mut impl FnMut(usize, u64)) {
+        visit(self.node.heap_ptr().addr(), allocation_bytes(size_of::<(usize, Node)>()));
+        match &*self.node {
+            Node::Leaf(all, _) if all.is_empty() => {}
+            Node::Leaf(all, _) => visit(all.as_ptr().addr(), allocation_bytes(size_of_val(&**all))),
+            Node::Branch(all) => {
+                visit(all.as_ptr().addr(), allocation_bytes(size_of_val(&**all)));
+                for (key, _) in all.iter().filter(|(key, _)| name_bytes(key.len()) > 0) {
+                    visit(key.as_ptr().addr(), name_bytes(key.len()));
+                }
+            }
+        }
+    }
+
+    /// Returns the tree's order and its first position, unless it is empty.
+    pub(super) fn first_position(&self) -> Option<(Order, Key)> {
+        match &*self.node {
+            Node::Leaf(all, order) => Some((*order, order.position(all.first()?))),
+            Node::Branch(children) => children[0].1.first_position(),
+        }
+    }
+
+    /// Returns the subtree at `depth` on the path to `position`, or else the leaf. The caller must not
+    /// change its entries.
+    pub(super) fn node_mut(&mut self, position: &[u8], depth: usize) -> &mut Self {
+        if depth == 0 || matches!(*self.node, Node::Leaf(..)) {
+            return self;
+        }
+        let Node::Branch(children) = Arc::make_mut(&mut self.node) else {
+            unreachable!("the node is no leaf");
+        };
+        let index = child_index(children, position);
+        children[index].1.node_mut(position, depth - 1)
+    }
+
+    /// Moves the root and its separators to new allocations.
+    #[expect(clippy::drain_collect, reason = "the entries must leave their allocation")]
+    pub(super) fn reallocate_root(&mut self) -> OldNode {
+        let mut separators = Vec::new();
+        let node = match Arc::make_mut(&mut self.node) {
+            Node::Leaf(all, order) => Node::Leaf(all.drain(..).collect(), *order),
+            Node::Branch(all) => {
+                for (key, _) in all.iter_mut() {
+                    let copy = Key::from(&**key);
+                    separators.push(std::mem::replace(key, copy));
+                }
+                Node::Branch(all.drain(..).collect())
+            }
+        };
+        OldNode {
+            _node: std::mem::replace(&mut self.node, Arc::new(node)),
+            _separators: separators,
         }
     }
 }

@@ -218,7 +218,9 @@ impl State {
         self.data_bytes -= bytes;
         self.stored_bytes -= stored_bytes(record);
         self.term_bytes -= record.encoded_terms().len() as u64;
-        self.memory_bytes -= memory::record_usage(record);
+        let memory_bytes = memory::record_usage(record);
+        self.memory_bytes -= memory_bytes;
+        self.freed_bytes += memory_bytes;
         self.hash = self.hash.wrapping_sub(record.hash());
         self.sessions.untrack(key, record);
         self.once.untrack(key, record);

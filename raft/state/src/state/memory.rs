@@ -16,7 +16,10 @@ use crate::state::terms::TERM_HEADER_BYTES_MAX;
 /// Size of a tombstone's entry in its tree, with its share of the branch nodes.
 const TOMBSTONE_ENTRY_BYTES: u64 = 124;
 /// The same for an age list.
-const AGE_LIST_ENTRY_BYTES: u64 = 268;
+pub(super) const AGE_LIST_ENTRY_BYTES: u64 = 268;
+/// The most ages that a list keeps in that entry, and the size of each chunk of a longer one.
+pub(super) const INLINE_AGES_MAX: usize = 48;
+pub(super) const AGE_CHUNK_BYTES: u64 = 96;
 /// Size of the entry that locates a stored value in a file that garbage collection has written.
 const EXTENT_BYTES: u64 = 16;
 /// Size of a session's entries in the session index and in the leader's table of deadlines.
@@ -30,11 +33,16 @@ pub fn history_allowance_bytes(memory_bytes_max: u64) -> u64 {
     (memory_bytes_max / 8).max(4 << 20)
 }
 
+/// Returns the memory that work such as a backup may use beside a full store.
+pub fn work_allowance_bytes(memory_bytes_max: u64) -> u64 {
+    (memory_bytes_max / 8).max(4 << 20)
+}
+
 /// Returns the memory that work such as a backup or a bulk delete may use for a while: the free part of a
-/// quota of `memory_bytes_max`, and an allowance beyond it.
+/// quota of `memory_bytes_max`, and the allowance. Overwrites that exceed the quota do not reduce that.
 pub fn spare_bytes(memory_bytes_max: u64, used_bytes: u64) -> u64 {
-    let allowance_bytes = (memory_bytes_max / 8).max(4 << 20);
-    memory_bytes_max.saturating_add(allowance_bytes).saturating_sub(used_bytes)
+    let free_bytes = memory_bytes_max.saturating_sub(used_bytes);
+    free_bytes.saturating_add(work_allowance_bytes(memory_bytes_max))
 }
 
 /// Rounds `bytes` up to a size class: a multiple of 16, with four classes per doubling.
@@ -130,8 +138,8 @@ pub(crate) fn age_list_bytes(name: &str, ages: usize) -> u64 {
     // A list moves from its tree node to one chunk of 64 ages, then to five, then to a tree.
     let list = match ages {
         0 => return 0,
-        1..=48 => 0,
-        49..=64 => 96,
+        1..=INLINE_AGES_MAX => 0,
+        49..=64 => AGE_CHUNK_BYTES,
         65..=128 => 512,
         _ => 2048 + 2 * ages as u64,
     };

@@ -23,8 +23,22 @@ struct Put<'a> {
     is_expiring: Option<bool>,
 }
 
+/// Which growth counts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Count {
+    All,
+    /// A value that is no longer than the one that it replaces counts as staying in memory or on disk.
+    Charged,
+}
+
 impl Put<'_> {
-    fn growth_bytes(self, key: &[u8], indexes: &Indexes, state: Option<&State>) -> u64 {
+    fn growth_bytes(
+        self,
+        key: &[u8],
+        indexes: &Indexes,
+        state: Option<&State>,
+        count: Count,
+    ) -> u64 {
         if is_once_key(key) {
             return 0;
         }
@@ -32,6 +46,12 @@ impl Put<'_> {
         let value_bytes = self.value.map_or(old.map_or(0, Record::value_bytes), <[u8]>::len);
         let inline_bytes_max = state.map_or(INLINE_VALUE_BYTES_MAX, State::inline_bytes_max);
         let inline_bytes = (value_bytes <= inline_bytes_max).then_some(value_bytes);
+        let inline_bytes = match old {
+            Some(old) if count == Count::Charged && value_bytes <= old.value_bytes() => {
+                old.inline_value().map(|_| value_bytes)
+            }
+            _ => inline_bytes,
+        };
         let was_expiring = old.is_none_or(|old| old.expiry().is_some());
         let is_expiring = self.is_expiring.unwrap_or(was_expiring);
         let new = RecordShape {
@@ -61,6 +81,16 @@ impl Put<'_> {
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
 pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
+    count_growth(op, indexes, state, Count::All)
+}
+
+/// Returns the part of [`growth_bytes`] that must fit in the quota. A value that is overwritten or
+/// shortened can move from the disk into memory, and a full store must accept that.
+pub fn charged_bytes(op: &Op, state: &State) -> u64 {
+    count_growth(op, &state.indexes, Some(state), Count::Charged)
+}
+
+fn count_growth(op: &Op, indexes: &Indexes, state: Option<&State>, count: Count) -> u64 {
     let old = |key: &[u8]| state.and_then(|state| state.get(key));
     let add = |key: &[u8], is_expiring| {
         let (key_bytes, value_bytes) = (key.len(), Some(COUNTER_BYTES_MAX));
@@ -75,7 +105,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                 content_type,
                 is_expiring: (*expiry != Expiry::Keep).then_some(*expiry != Expiry::Never),
             };
-            put.growth_bytes(key, indexes, state)
+            put.growth_bytes(key, indexes, state, count)
         }
         Op::Add { key, .. } => add(key, false),
         Op::AgeAppend { name, .. } => {
@@ -92,11 +122,11 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                         content_type,
                         is_expiring: Some(ttl_ms.is_some() || session.is_some()),
                     };
-                    put.growth_bytes(key, indexes, state)
+                    put.growth_bytes(key, indexes, state, count)
                 }
                 TxnOp::PutKeepingExpiry { key, value, content_type } => {
                     let put = Put { value: Some(value), content_type, is_expiring: None };
-                    put.growth_bytes(key, indexes, state)
+                    put.growth_bytes(key, indexes, state, count)
                 }
                 TxnOp::Set { key, value, session, .. } => {
                     let kept = old(key).filter(|_| value.is_none());
@@ -109,7 +139,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                             Attachment::Session(_) | Attachment::Ttl(_) => Some(true),
                         },
                     };
-                    put.growth_bytes(key, indexes, state)
+                    put.growth_bytes(key, indexes, state, count)
                 }
                 TxnOp::Add { key, options, .. } => add(key, options.ttl_ms.is_some()),
                 TxnOp::Delete { .. }
@@ -127,7 +157,7 @@ pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {
                     content_type: "",
                     is_expiring: Some(entry.session.is_some()),
                 };
-                put.growth_bytes(&entry.key, indexes, state)
+                put.growth_bytes(&entry.key, indexes, state, count)
             });
             growth.sum()
         }

@@ -28,6 +28,7 @@ mod apply;
 pub mod auth;
 pub mod contents;
 mod data_growth;
+pub mod defragmentation;
 pub mod deletion_summary;
 pub mod dirty_set;
 pub mod event;

@@ -502,6 +502,17 @@ impl Record {
         HEADER_BYTES + self.0.slice.len()
     }
 
+    /// Returns the address of that allocation in memory.
+    pub(super) fn heap_address(&self) -> usize {
+        self.0.heap_ptr().addr()
+    }
+
+    /// Returns a copy in a new allocation.
+    pub(super) fn reallocated(&self) -> Self {
+        let header = RecordHeader { revision: self.revision };
+        Self(ThinArc::from_header_and_slice(header, &self.0.slice))
+    }
+
     /// Returns whether both records share their allocation. Reads neither.
     pub fn is_same(&self, other: &Self) -> bool {
         self.0.heap_ptr() == other.0.heap_ptr()

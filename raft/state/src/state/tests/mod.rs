@@ -1,6 +1,7 @@
 pub(crate) mod golden;
 mod import;
 mod indexes;
+mod memory;
 mod model;
 mod ranges;
 mod sequences;
