@@ -85,6 +85,15 @@ pub fn boot_id() -> Option<u64> {
     })
 }
 
+/// Returns the resident memory of this process that the kernel cannot reclaim, in bytes. `None` if it is
+/// not known, as on macOS.
+#[allow(clippy::disallowed_methods, reason = "the file is not in the data directory")]
+pub fn anonymous_memory_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let (_, rest) = status.split_once("RssAnon:")?;
+    Some(rest.split_whitespace().next()?.parse::<u64>().ok()? << 10)
+}
+
 /// Gives the calling thread about a tenth of a fully loaded CPU. Niceness is per thread on Linux.
 #[cfg(target_os = "linux")]
 pub(crate) fn lower_thread_priority() -> io::Result<()> {

@@ -5,9 +5,10 @@
 //! same on every node, so it is given up only if a majority of the voters is short of space.
 //!
 //! The memory quota is the lowest of the voters instead. A node can wait for disk space, but one
-//! that runs out of memory is killed after every restart.
+//! that runs out of memory is killed after every restart. Within that quota, a member that is short of
+//! memory protects itself, so growth is refused only if a majority is.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -37,6 +38,8 @@ pub(crate) struct Reports {
     pub(crate) voter_sets: Vec<Vec<u64>>,
     /// The reports by member ID. A member that does not respond has none.
     pub(crate) members: BTreeMap<u64, CapacityV1>,
+    /// Those of them that are short of memory.
+    pub(crate) short_members: BTreeSet<u64>,
 }
 
 /// Combines this node's capacity with the reports of the other members.
@@ -46,10 +49,11 @@ pub(crate) struct ClusterCapacity {
     own_memory_bytes_max: u64,
     disk: Arc<DiskMonitor>,
     reports: ArcSwap<Reports>,
-    /// These three are derived from `reports`, because every write reads them.
+    /// These four are derived from `reports`, because every write reads them.
     data_bytes_max: AtomicU64,
     memory_bytes_max: AtomicU64,
     is_any_disk_low: AtomicBool,
+    is_any_member_short: AtomicBool,
     /// The revision at which a majority was first seen to be low, or `u64::MAX`.
     low_since_revision: AtomicU64,
 }
@@ -76,6 +80,7 @@ impl ClusterCapacity {
             data_bytes_max: AtomicU64::new(own_data_bytes_max),
             memory_bytes_max: AtomicU64::new(own_memory_bytes_max),
             is_any_disk_low: AtomicBool::new(false),
+            is_any_member_short: AtomicBool::new(false),
             low_since_revision: AtomicU64::new(u64::MAX),
         }
     }
@@ -93,6 +98,7 @@ impl ClusterCapacity {
             // This node does not lead, so it would miss the end of a shortage.
             self.low_since_revision.store(u64::MAX, Ordering::Relaxed);
         }
+        self.is_any_member_short.store(!reports.short_members.is_empty(), Ordering::Relaxed);
         self.reports.store(Arc::new(reports));
         self.data_bytes_max.store(quota, Ordering::Relaxed);
         self.is_any_disk_low.store(is_any_disk_low, Ordering::Relaxed);
@@ -111,6 +117,16 @@ impl ClusterCapacity {
     /// Returns the lowest memory quota of the voters, in bytes.
     pub(crate) fn memory_bytes_max(&self) -> u64 {
         self.memory_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether a majority of the voters is known to be short of memory, given whether this node is.
+    pub(crate) fn is_majority_short(&self, is_own_short: bool) -> bool {
+        if !is_own_short && !self.is_any_member_short.load(Ordering::Relaxed) {
+            return false;
+        }
+        let reports = self.reports.load();
+        let has_memory = |id, _: &CapacityV1| !reports.short_members.contains(&id);
+        self.majority_value(!is_own_short, has_memory) == Some(false)
     }
 
     /// Returns the fullest disk of the best quorum, if it is low.
@@ -210,7 +226,7 @@ mod tests {
     use super::*;
 
     /// Returns the capacity as node 1 sees it, whose quota is 100. Each report has an ID, the free
-    /// bytes of a minimum of 100, and a quota.
+    /// bytes of a minimum of 100, and a quota. A member without free bytes is also short of memory.
     fn capacity(is_low: bool, voters: &[&[u64]], reports: &[(u64, u64, u64)]) -> ClusterCapacity {
         let dir = TempDir::new().unwrap();
         let disk = DiskMonitor::new(dir.path(), if is_low { u64::MAX } else { 0 }).unwrap();
@@ -230,8 +246,23 @@ mod tests {
         capacity.update(Reports {
             voter_sets: voters.iter().map(|set| set.to_vec()).collect(),
             members: reports.iter().map(report).collect(),
+            short_members: reports.iter().filter(|it| it.1 == 0).map(|it| it.0).collect(),
         });
         capacity
+    }
+
+    #[test]
+    fn only_a_majority_that_is_short_of_memory_stops_growth() {
+        let is_short = |is_own_short, free: &[(u64, u64)]| {
+            let reports: Vec<_> = free.iter().map(|&(id, free)| (id, free, 100)).collect();
+            capacity(false, &[&[1, 2, 3]], &reports).is_majority_short(is_own_short)
+        };
+        assert!(!is_short(true, &[(2, 100), (3, 100)]));
+        assert!(!is_short(false, &[(2, 0), (3, 100)]));
+        assert!(is_short(true, &[(2, 0), (3, 100)]));
+        assert!(is_short(false, &[(2, 0), (3, 0)]));
+        // Node 3 is down, and node 4 is a learner.
+        assert!(!is_short(false, &[(2, 0), (4, 0)]));
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub(crate) mod capacity;
 pub(crate) mod election_gate;
 pub(crate) mod history_check;
 pub(crate) mod idempotency_quota;
+pub(crate) mod memory_pressure;
 pub(crate) mod metrics;
 pub(crate) mod network;
 mod proposal;

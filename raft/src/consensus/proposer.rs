@@ -156,6 +156,9 @@ impl Proposer {
         let admitted = self.validate(&command).and_then(|decoded| {
             self.check_capacity(&command, &decoded)?;
             let memory_bytes = self.check_memory(&decoded)?;
+            if self.state.memory_pressure().is_paused(&decoded.op) {
+                return Err(ProposeError::Overloaded);
+            }
             caller.large_delete = self.check_deletes(&decoded.op)?;
             let change_bytes = write_cost::change_bytes(&decoded.op, &self.state);
             Ok((decoded, WriteCost { memory_bytes, change_bytes }))
@@ -225,7 +228,8 @@ impl Proposer {
     }
 
     /// Rejects a command that would exceed the memory quota, together with those that are not
-    /// applied yet. Returns the memory to reserve for any other, in bytes.
+    /// applied yet. Returns the memory to reserve for any other, in bytes. While a majority is short of
+    /// memory, the store counts as full.
     ///
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &DecodedCommand) -> Result<u64, ProposeError> {
@@ -240,6 +244,8 @@ impl Proposer {
         let (used, tombstones) = self.state.memory_usage();
         // Eviction lags behind the deletes.
         let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
+        let is_short = self.capacity.is_majority_short(self.state.memory_pressure().is_short());
+        let used = if is_short { used.max(memory_bytes_max) } else { used };
         let free = memory_bytes_max.saturating_sub(used + excess + reserved);
         if growth_max <= free {
             return Ok(growth_max);
@@ -250,10 +256,10 @@ impl Proposer {
         }
         let quota = bookkeeping(command, &view)
             .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
-        match memory_growth::growth_bytes(op, &view.indexes, Some(&view)) {
-            growth if growth <= quota.saturating_sub(used + excess + reserved) => Ok(growth),
-            _ => Err(ProposeError::MemoryFull { memory_bytes_max }),
-        }
+        let free = quota.saturating_sub(used + excess + reserved);
+        let growth = memory_growth::growth_bytes(op, &view.indexes, Some(&view));
+        let fits = growth <= free || !is_short && memory_growth::charged_bytes(op, &view) <= free;
+        if fits { Ok(growth) } else { Err(ProposeError::MemoryFull { memory_bytes_max }) }
     }
 
     /// Rejects a command that deletes more keys at once than the members have memory for. Returns a

@@ -144,7 +144,8 @@ pub enum WriteError {
     /// The write would exceed the memory quota. The write was not applied.
     #[error(
         "the write would exceed storage.memory_bytes_max ({memory_bytes_max} bytes). Delete keys, \
-         or raise the limit and the memory of every node"
+         or raise the limit and the memory of every node. After many deletes, retry: the nodes may \
+         still be returning that memory"
     )]
     MemoryFull {
         /// The limit in bytes.

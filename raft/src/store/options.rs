@@ -55,6 +55,8 @@ pub struct StoreOptions {
     /// Maximum memory for keys, small values, sessions and age lists, in bytes. See
     /// [`State::memory_bytes`](hearthdb_state::state::contents::State::memory_bytes).
     pub memory_bytes_max: u64,
+    /// The memory that the whole process may use, in bytes. Without it, the node is never short of memory.
+    pub memory_limit_bytes: Option<u64>,
     /// Maximum memory of a state that is kept while a snapshot is loaded, in bytes.
     pub second_state_bytes_max: u64,
     /// Minimum free disk space in bytes. Below it, writes that add data are rejected.

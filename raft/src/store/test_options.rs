@@ -33,6 +33,7 @@ pub(crate) fn test_options(name: &str, disk: &Path) -> StoreOptions {
         request_timeout: Duration::from_secs(2),
         data_bytes_max: 1 << 20,
         memory_bytes_max: 1 << 30,
+        memory_limit_bytes: None,
         second_state_bytes_max: 1 << 27,
         disk_free_min: 0,
         stall_timeout: Duration::from_secs(2),

@@ -43,6 +43,11 @@ impl HeldViews {
         }
     }
 
+    /// Returns whether a view is held, and not aborted.
+    pub fn is_any_held(&self) -> bool {
+        self.views().iter().any(|view| view.0.borrow().is_ok())
+    }
+
     /// Returns the memory that the views would keep if they shared none, in bytes.
     pub fn bytes_max(&self) -> u64 {
         let bytes = |state: &State| state.memory_bytes + state.idempotency_bytes();

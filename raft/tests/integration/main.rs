@@ -10,6 +10,7 @@
 
 mod directory;
 mod membership;
+mod memory;
 mod recovery;
 mod setup;
 mod store;

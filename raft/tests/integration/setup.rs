@@ -37,6 +37,7 @@ pub fn single_node_options(data_dir: &Path, peer: String) -> StoreOptions {
         request_timeout: Duration::from_secs(60),
         data_bytes_max: 1 << 20,
         memory_bytes_max: 1 << 30,
+        memory_limit_bytes: None,
         second_state_bytes_max: 1 << 27,
         disk_free_min: 0,
         proposals_max: 100,

@@ -157,3 +157,33 @@ async fn memory_quota_matches_allocated_memory() {
         .await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: pages of 4 KiB")]
+async fn memory_of_scattered_survivors_is_returned() {
+    let (_cluster, api) = start_single_node(&[]).await;
+    let unused_bytes = async || {
+        let resident = api.metric("hearth_allocator_resident_bytes").await.unwrap();
+        resident.saturating_sub(api.metric("hearth_allocator_allocated_bytes").await.unwrap())
+    };
+    let before = unused_bytes().await;
+    let key = |row: usize| format!("{row:0300}");
+    let rows = Vec::from_iter(0..39_000);
+    for rows in rows.chunks(1000) {
+        let put = |row: &usize| json!({ "op": "put", "key": key(*row), "text": "v".repeat(512) });
+        api.send_ok("POST /v1/txn", json!({ "then": Vec::from_iter(rows.iter().map(put)) })).await;
+    }
+    // This leaves 30 MiB of holes, and a survivor in every slab.
+    for rows in rows.chunks(1000) {
+        let deleted = rows.iter().filter(|row| *row % 10 > 0);
+        let deletes = deleted.map(|row| json!({ "op": "delete", "key": key(*row) }));
+        api.send_ok("POST /v1/txn", json!({ "then": Vec::from_iter(deletes) })).await;
+    }
+    wait_until("the memory is returned", async || {
+        let bytes = unused_bytes().await.saturating_sub(before);
+        println!("unused: {bytes}");
+        bytes < 20 << 20
+    })
+    .await;
+    assert_eq!(api.send_ok("GET /v1/kv?limit=1&count=true", "").await["count"], 3900);
+}

@@ -1,7 +1,9 @@
 //! Derives the defaults of the memory limits from the memory that the process may use.
 //!
 //! The state takes up to 1.35 times the quota: an eighth each for tombstones and for the views of
-//! backups, and a tenth for the allocator. The rest is for the process, caches and buffers.
+//! backups, and a tenth for the allocator. The rest is for the process, caches and buffers, and for
+//! overwrites that exceed the quota. A node that still comes near its limit is short of memory, and
+//! protects itself (`raft/src/store/maintenance/defragmenter.rs`).
 
 use bytesize::ByteSize;
 

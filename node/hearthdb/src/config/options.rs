@@ -472,6 +472,7 @@ fn store_options(s: &Settings) -> StoreOptions {
         request_timeout: s.request_timeout,
         data_bytes_max: s.storage_data_bytes_max.as_u64(),
         memory_bytes_max,
+        memory_limit_bytes: hearthdb_sys::memory_limit_bytes(),
         second_state_bytes_max: second_state_bytes_max.unwrap_or(memory_bytes_max / 8),
         disk_free_min: s.storage_disk_free_min.as_u64(),
         stall_timeout: s.storage_stall_timeout,

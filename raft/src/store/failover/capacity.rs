@@ -24,7 +24,8 @@ use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::status::StatusReporter;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
-use crate::transport::rpc::message::{CapacityV1, RequestV1, ResponseV1};
+use crate::transport::rpc::link::CallError;
+use crate::transport::rpc::message::{CapacityV2, RequestV1, ResponseV1};
 
 /// Interval between checks, and between the reports of a member while entries are applied.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -59,7 +60,7 @@ impl CapacityMonitor {
         let mut tick = tokio::time::interval(CHECK_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut requests, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
-        let mut received: BTreeMap<u64, (Instant, CapacityV1)> = BTreeMap::new();
+        let mut received: BTreeMap<u64, (Instant, CapacityV2)> = BTreeMap::new();
         let (mut requested_at, mut requested_index) = (Instant::now(), 0);
         loop {
             let is_tick = tokio::select! {
@@ -80,7 +81,10 @@ impl CapacityMonitor {
             let voter_sets = config.membership().get_joint_config().iter();
             self.capacity.update(Reports {
                 voter_sets: voter_sets.map(|set| set.iter().copied().collect()).collect(),
-                members: received.iter().map(|(id, (_, it))| (*id, *it)).collect(),
+                members: received.iter().map(|(id, (_, it))| (*id, it.capacity)).collect(),
+                short_members: (received.iter())
+                    .filter_map(|(id, (_, it))| it.is_short_of_memory.then_some(*id))
+                    .collect(),
             });
             let applied_index = self.reporter.state.applied_index();
             let is_due =
@@ -96,10 +100,17 @@ impl CapacityMonitor {
         }
     }
 
-    async fn request_report(&self, id: u64, member: Member) -> (u64, Option<CapacityV1>) {
+    async fn request_report(&self, id: u64, member: Member) -> (u64, Option<CapacityV2>) {
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        let report = match link.call(&RequestV1::Capacity, REPORT_TIMEOUT).await {
-            Ok(ResponseV1::Capacity(report)) => Some(report),
+        let mut response = link.call(&RequestV1::CapacityV2, REPORT_TIMEOUT).await;
+        if matches!(response, Err(CallError::UnsupportedByPeer(_))) {
+            response = link.call(&RequestV1::Capacity, REPORT_TIMEOUT).await;
+        }
+        let report = match response {
+            Ok(ResponseV1::CapacityV2(report)) => Some(report),
+            Ok(ResponseV1::Capacity(capacity)) => {
+                Some(CapacityV2 { capacity, is_short_of_memory: false })
+            }
             response => {
                 tracing::debug!(%member, ?response, "failed to get a capacity report");
                 None

@@ -23,6 +23,7 @@ use crate::store::failover::leader_placement::LeaderPlacement;
 use crate::store::failover::{disk_stall, election_backoff, raft_failure};
 use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::maintenance::application::ApplicationMonitor;
+use crate::store::maintenance::defragmenter::Defragmenter;
 use crate::store::maintenance::held_views;
 use crate::store::maintenance::history::{self, GarbageCollector};
 use crate::store::maintenance::history_size::{self, HistoryLimits, SizeLimiter};
@@ -121,6 +122,10 @@ impl RaftStore {
             capacity: Arc::clone(&context.capacity),
         };
         self.spawn(index_builder.run());
+        let StoreOptions { memory_bytes_max, memory_limit_bytes, .. } = self.options;
+        self.spawn(
+            Defragmenter::new(self.state.clone(), memory_bytes_max, memory_limit_bytes).run(),
+        );
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
