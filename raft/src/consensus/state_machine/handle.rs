@@ -12,7 +12,7 @@
 //! the following updates to copy again.
 //!
 //! **No state.** A node can be [without a state](Slot). Every method that reads one then returns `None`,
-//! and the counters keep their last values, except for the applied index and the feature level.
+//! and the counters keep their last values, except for the memory, the applied index and the feature level.
 
 use std::io;
 use std::mem::DropGuard;
@@ -41,8 +41,8 @@ use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
-use crate::consensus::state_machine::slot::{Absent, Slot};
 use crate::consensus::memory_pressure::MemoryPressure;
+use crate::consensus::state_machine::slot::{Absent, Slot};
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -564,6 +564,7 @@ impl StateHandle {
         let index = last_skipped.map_or(0, |id| id.index);
         self.0.has_state.store(false, Ordering::SeqCst);
         self.0.view.store(None);
+        self.publish_memory_usage(&State::default());
         self.0.feature_level.store(level, Ordering::SeqCst);
         self.0.applied.store(index, Ordering::SeqCst);
         self.0.applied_index.send_replace(index);

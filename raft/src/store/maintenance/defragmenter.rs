@@ -215,7 +215,7 @@ impl Defragmenter {
     /// Makes some moves, and returns whether any are left.
     fn advance(&self, evacuation: &mut Evacuation) -> bool {
         let requested_at = Instant::now();
-        self.state.update_local_state(|state| {
+        let has_more = self.state.update_local_state(|state| {
             let deadline = Instant::now() + requested_at.elapsed().min(LOCK_TIME_MAX);
             while evacuation.advance(state, MOVES_PER_LOCK) {
                 if Instant::now() >= deadline {
@@ -223,12 +223,16 @@ impl Defragmenter {
                 }
             }
             false
-        })
+        });
+        has_more == Some(true)
     }
 
     /// Blocks until the round has ended.
     fn run_round(&self) {
-        let view = self.state.with_state(State::clone);
+        let Some(view) = self.state.with_state(State::clone) else {
+            *self.gaps.lock() = Gaps::default();
+            return;
+        };
         let usage = Usage { used_bytes: view.memory_bytes, freed_bytes: view.freed_bytes };
         let step_bytes = step_bytes(self.memory_bytes_max, usage.used_bytes);
         let census = Census::of(&view);
