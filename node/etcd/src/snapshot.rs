@@ -43,7 +43,7 @@ pub(super) async fn save(
     let permit = Arc::clone(&call.listener.permits.snapshots).acquire_owned().await;
     // A snapshot has no paged form, so it only waits for its turn.
     let store = call.store().await?;
-    let (mut list, keys) = (store.open_list(), store.unchecked_view().keys.len());
+    let (mut list, keys) = (store.open_list(), store.unchecked_view()?.keys.len());
     call.resize_list(&mut list, keys * KEY_MEMORY_BYTES).await?;
     let view = match call.read_view(false, None).await {
         Err(error) if error.is_leaderless() => {

@@ -167,7 +167,7 @@ impl AdmissionGate {
 
     /// Returns an empty reservation for a list. See [`Caller::resize_list`](super::caller::Caller::resize_list).
     pub fn open_list(&self) -> ListReservation {
-        self.lists.open(self.store.unchecked_view().memory_bytes)
+        self.lists.open(self.store.memory_bytes())
     }
 
     /// Waits until a bulk request may run.

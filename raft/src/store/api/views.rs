@@ -48,6 +48,11 @@ impl RaftStore {
         self.state.feature_level()
     }
 
+    /// Returns the memory of this node's state in bytes, without taking a view.
+    pub fn memory_bytes(&self) -> u64 {
+        self.state.memory_usage().0
+    }
+
     /// Returns whether the index `name` is ready on this node. Unlike a view, this does not make the
     /// next writes copy their paths through the trees.
     pub fn is_index_ready(&self, name: &str) -> bool {
