@@ -193,7 +193,7 @@ async fn members_apply_the_limits_of_the_leader() {
 
 #[tokio::test]
 #[ignore = "slow: needs over 100,000 keys"]
-async fn one_revision_deletes_any_number_of_keys() {
+async fn one_revision_deletes_more_keys_than_the_http_api() {
     let flags = ["--etcd-txn-operations-max=4096", "--request-timeout=60s"];
     let (mut cluster, clients) = start_etcd_with(Options::new(1).flags(flags)).await;
     for batch in 0..26 {
