@@ -11,7 +11,7 @@
 //!
 //! - The old copies are freed together, at the end. Otherwise the thread's cache would hand each freed
 //!   slot to the next copy.
-//! - A block that receives a copy is one that the allocator is filling, so its contents stay.
+//! - A page that receives a copy is one that the allocator is filling, so its contents stay.
 //!
 //! **Invariant.** Only addresses change. The hash, the dirty set, the sizes and every result stay the same.
 
@@ -32,8 +32,8 @@ use crate::state::record::Record;
 const BLOCK_BYTES: u64 = 64 << 10;
 const PAGE_BYTES: u64 = 4 << 10;
 
-fn block_of(address: usize) -> u64 {
-    address as u64 / BLOCK_BYTES
+fn page_of(address: usize) -> u64 {
+    address as u64 / PAGE_BYTES
 }
 
 /// What a state has in one block.
@@ -137,13 +137,13 @@ impl Census {
         // Neighbours go together, because an allocator's pages can span blocks. The highest go first,
         // because jemalloc fills the lowest.
         sparse.sort_unstable_by_key(|(number, block)| (block.density() / 2, Reverse(**number)));
-        let (mut plan, mut live_bytes) = (Evacuation::default(), 0);
+        let (mut plan, mut chosen, mut live_bytes) = (Evacuation::default(), HashSet::new(), 0);
         for (number, block) in sparse {
             live_bytes += block.live_bytes;
             if live_bytes > bytes_max {
                 break;
             }
-            plan.blocks.insert(*number);
+            chosen.insert(*number);
             plan.gap_bytes += block.gap_bytes();
         }
         // One chunk in a block costs the copy of its whole list.
@@ -151,7 +151,9 @@ impl Census {
         Part::visit_all(view, |part| {
             let mut source = None;
             part.visit_allocations(|address, _| {
-                source = source.or(plan.blocks.get(&block_of(address)).copied());
+                if source.is_none() && chosen.contains(&(address as u64 / BLOCK_BYTES)) {
+                    source = Some(page_of(address));
+                }
             });
             let Some(source) = source else { return };
             let item = match part {
@@ -185,9 +187,10 @@ enum Item {
 /// keep until the thread ends.
 #[derive(Default)]
 pub struct Evacuation {
-    blocks: HashSet<u64>,
+    /// The pages that have received a copy.
+    filled_pages: HashSet<u64>,
     gap_bytes: u64,
-    /// Each with the block that it leaves.
+    /// Each with the page that it leaves.
     items: VecDeque<(u64, Item)>,
     old_records: Vec<Record>,
     old_nodes: Vec<OldNode>,
@@ -205,11 +208,11 @@ impl Evacuation {
     pub fn advance(&mut self, state: &mut State, items_max: usize) -> bool {
         for _ in 0..items_max {
             let Some((source, item)) = self.items.pop_front() else { return false };
-            if self.blocks.contains(&source)
+            if !self.filled_pages.contains(&source)
                 && let Some(copy) = self.relocate(state, item)
             {
                 copy.visit_allocations(|address, _| {
-                    self.blocks.remove(&block_of(address));
+                    self.filled_pages.insert(page_of(address));
                 });
             }
         }

@@ -67,7 +67,7 @@ fn evacuation_beside_writes_changes_only_addresses() {
         apply_to_both(&mut state, Op::age_delete(format!("{:030}", 2 * number + 1)));
     }
     let (view, dump) = (state.clone(), dump_state(&state));
-    // Another thread gets its memory elsewhere, so most blocks receive no copy.
+    // Another thread gets its memory elsewhere, so most pages receive no copy.
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut evacuation = Census::of(&view).plan(&view, u64::MAX);
