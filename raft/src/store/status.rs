@@ -140,8 +140,8 @@ pub struct NodeStatus {
     pub is_leader: bool,
     /// Whether Raft is running on this node, as a voter or a learner.
     pub is_running: bool,
-    /// Whether this node has applied everything that was committed when it started, and has not
-    /// discarded its state since.
+    /// Whether this node has applied everything that was committed when it started, and has a
+    /// state now.
     pub is_caught_up: bool,
     /// Number of entries that this node knows to be committed but has not applied.
     pub apply_lag: u64,
@@ -226,29 +226,19 @@ impl StatusReporter {
             Some(_) => "quarantined".to_owned(),
             None => format!("{:?}", metrics.state).to_lowercase(),
         };
-        let summary = self.state.with_state(|state| {
-            (
-                state.applied_index(),
-                state.revision(),
-                state.key_count(),
-                state.data_bytes,
-                state.hash,
-            )
-        });
-        let (applied_index, revision, keys, data_bytes, state_hash) =
-            summary.unwrap_or((self.state.applied_index(), 0, 0, 0, 0));
+        let own = self.state.summary().unwrap_or_default();
         StatusV1 {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             http: self.http_advertise.clone(),
             state: node_state,
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
-            applied_index,
-            revision,
-            keys,
-            data_bytes,
+            applied_index: own.applied_index,
+            revision: own.revision,
+            keys: own.keys,
+            data_bytes: own.data_bytes,
             disk_free_bytes: self.disk.free_bytes(),
-            state_hash,
+            state_hash: own.hash,
         }
     }
 }

@@ -42,7 +42,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
 use crate::consensus::memory_pressure::MemoryPressure;
-use crate::consensus::state_machine::slot::{Absent, Slot};
+use crate::consensus::state_machine::slot::{Absent, Slot, StateSummary};
 
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
@@ -338,9 +338,10 @@ impl StateHandle {
         Arc::clone(self.lock_unchecked().position().1)
     }
 
-    /// See [`Slot::last_hash`].
-    pub(crate) fn last_hash(&self) -> Option<(u64, u64)> {
-        self.lock_unchecked().last_hash()
+    /// Returns the summary of the state, or of the one that was unloaded. Its index is behind
+    /// [`StateHandle::applied_index`] once entries have been skipped.
+    pub(crate) fn summary(&self) -> Option<StateSummary> {
+        self.lock_unchecked().summary()
     }
 
     /// Makes `new` the live state, and deletes the previous one's value files once nothing uses them. No
@@ -394,7 +395,7 @@ impl StateHandle {
     /// Puts `new` in `slot`, and returns the old contents and their view.
     fn swap(&self, mut slot: StateGuard<'_>, watches: &Watches, new: Slot) -> (Slot, Option<View>) {
         // A swapped checkpoint has the same contents, which need no new confirmation.
-        if new.state().is_none() || new.last_hash() != slot.last_hash() {
+        if new.state().is_none() || new.summary() != slot.summary() {
             self.0.is_confirmed.store(false, Ordering::SeqCst);
         }
         let old = (std::mem::replace(&mut *slot, new), self.latest_view());

@@ -257,9 +257,9 @@ impl Replacer {
     /// Applies the entries that this node has reached at this moment. Fails if `state` differs from this
     /// node's at the last entry that it has applied.
     fn replay(&self, state: &mut State) -> io::Result<()> {
-        if let Some((index, hash)) = self.live.last_hash() {
-            self.replay_through(state, index)?;
-            if state.applied_index() == index && state.hash != hash {
+        if let Some(own) = self.live.summary() {
+            self.replay_through(state, own.applied_index)?;
+            if state.applied_index() == own.applied_index && state.hash != own.hash {
                 return Err(io::Error::other("the checkpoint's data differs from this node's"));
             }
         }

@@ -68,7 +68,13 @@ impl Node {
         let meanwhile = async {
             is_loaded.await.unwrap();
             assert!(self.machine.handle.view().is_none());
+            let unloaded = self.machine.handle.summary().unwrap();
             self.commit(7..=9, 1).await;
+            // A skipped index with the old hash would look like a divergence.
+            assert_eq!(
+                (unloaded.applied_index, self.machine.handle.summary()),
+                (6, Some(unloaded))
+            );
             assert!(self.machine.handle.freeze().unwrap().is_none());
             resume.send(()).unwrap();
         };

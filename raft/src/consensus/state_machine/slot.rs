@@ -43,11 +43,11 @@ impl Slot {
         }
     }
 
-    /// Returns the log index and the hash of the state, or of the one that was unloaded.
-    pub(super) fn last_hash(&self) -> Option<(u64, u64)> {
+    /// Returns the summary of the state, or of the one that was unloaded.
+    pub(super) fn summary(&self) -> Option<StateSummary> {
         match self {
-            Self::Loaded(state) => Some((state.applied_index(), state.hash)),
-            Self::Absent(absent) => absent.last_hash,
+            Self::Loaded(state) => Some(StateSummary::of(state)),
+            Self::Absent(absent) => absent.summary,
         }
     }
 
@@ -60,11 +60,33 @@ impl Slot {
     }
 }
 
+/// The figures by which states are compared. They all belong to one log index.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct StateSummary {
+    pub(crate) applied_index: u64,
+    pub(crate) revision: u64,
+    pub(crate) keys: u64,
+    pub(crate) data_bytes: u64,
+    pub(crate) hash: u64,
+}
+
+impl StateSummary {
+    fn of(state: &State) -> Self {
+        Self {
+            applied_index: state.applied_index(),
+            revision: state.revision(),
+            keys: state.key_count(),
+            data_bytes: state.data_bytes,
+            hash: state.hash,
+        }
+    }
+}
+
 /// The progress of a node without a state. It follows the log, so that Raft is not held up.
 pub(super) struct Absent {
     last_skipped: Option<LogId>,
     membership: Arc<StoredMembership>,
-    last_hash: Option<(u64, u64)>,
+    summary: Option<StateSummary>,
     /// Kept to delete its files. A checkpoint in progress may still list them, so that must wait.
     pub(super) value_log: ValueLog,
 }
@@ -75,7 +97,7 @@ impl Absent {
         Self {
             last_skipped: meta.last_log_id,
             membership: Arc::new(meta.last_membership),
-            last_hash: None,
+            summary: None,
             value_log: ValueLog::default(),
         }
     }
@@ -83,7 +105,7 @@ impl Absent {
     /// Continues after `state`, which is about to be freed.
     pub(super) fn in_place_of(state: &State) -> Self {
         Self {
-            last_hash: Some((state.applied_index(), state.hash)),
+            summary: Some(StateSummary::of(state)),
             value_log: state.history.log.clone(),
             ..Self::after(state.snapshot_meta())
         }

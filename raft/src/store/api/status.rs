@@ -154,11 +154,13 @@ impl RaftStore {
     /// Updates the gauges. Call this before reading them.
     pub fn refresh_metrics(&self) {
         let metrics = self.raft.metrics().borrow_watched().clone();
-        let (applied_index, state_hash) = self
-            .state
-            .with_state(|state| (state.applied_index(), state.hash))
-            .unwrap_or((self.state.applied_index(), 0));
-        self.gauges.observe(&metrics, self.leader_with_quorum(&metrics), applied_index, state_hash);
+        let own = self.state.summary().unwrap_or_default();
+        self.gauges.observe(
+            &metrics,
+            self.leader_with_quorum(&metrics),
+            own.applied_index,
+            own.hash,
+        );
         let of_state = self.state.with_state(|state| {
             let oldest_ms = state.timeline().oldest_clock_ms();
             (state.history.clone(), oldest_ms, self.history_shortfall_ms(state))
