@@ -132,7 +132,7 @@ codes! {
     BodyTooLarge          "body_too_large"          413 stop
         "Request body too large"
     ResultTooLarge        "result_too_large"        413 stop
-        "Transaction result too large"
+        "Result too large"
     PrefixTooLarge        "prefix_too_large"        413 stop
         "Too many keys under prefix"
     KeyTooLong            "key_too_long"            414 stop

@@ -96,7 +96,7 @@ pub(super) fn check(
     };
     let reason = format!(
         "deleting {keys} keys at once {cause}. Delete at most {fitting} at a time, as \
-         `hearth kv delete --prefix --paged` does"
+         `hearth kv delete --prefix PREFIX --paged` does"
     );
     Err(InvalidCommand::new("range", reason))
 }

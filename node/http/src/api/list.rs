@@ -355,7 +355,7 @@ pub async fn delete(caller: Caller, head: RequestHead) -> Result<Response, Probl
     let too_large = |keys_max: u64| {
         let detail = format!(
             "prefix: {prefix:?} matches more than {keys_max} keys. Delete them in pages, as \
-             `hearth kv delete --prefix --paged` does"
+             `hearth kv delete --prefix PREFIX --paged` does"
         );
         Problem::new(Code::PrefixTooLarge, detail)
     };

@@ -91,7 +91,7 @@ pub(super) async fn deleted_keys(
     if keys > TRANSACTION_DELETED_KEYS_MAX {
         let detail = format!(
             "delete_range: {keys} keys; the limit is {TRANSACTION_DELETED_KEYS_MAX}. Delete them in \
-             several transactions, as `hearth kv delete --prefix --paged` does"
+             several transactions, as `hearth kv delete --prefix PREFIX --paged` does"
         );
         return Err(Problem::new(Code::PrefixTooLarge, detail));
     }
