@@ -63,7 +63,7 @@ pub(super) fn split(call: &Call, parts: Pieces, is_stream: bool) -> Pieces {
             remainder.stalled_for = Some(stalled_for + CHECK_INTERVAL);
             let delays_others = || {
                 store.is_some_and(|it| {
-                    it.buffers.is_short_for_reads() || !is_stream && it.lists.is_short()
+                    it.buffers.is_short_for_reads() || !is_stream && it.lists.has_waiters()
                 })
             };
             let delays_itself = || connection.as_ref().is_some_and(|it| it.is_exhausted());

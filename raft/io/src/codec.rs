@@ -25,7 +25,7 @@ pub const FORMAT_V2: u8 = 2;
 /// corruption or an attack, and is rejected before memory is allocated for it.
 pub const RECORD_BYTES_MAX: u64 = 32 * 1024 * 1024;
 
-/// The remedy in every error about data or peers that are too old for this build.
+/// The remedy for the data or the peers of an unreleased build.
 pub const MIGRATION_ADVICE: &str = "Run `hearth backup save` against the old cluster, \
     then `hearth backup restore` into an empty data directory with the new version";
 

@@ -140,8 +140,7 @@ async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<
 /// its file, so a later call succeeds.
 ///
 /// # Errors
-/// Names the first such key, or fails if the member does not respond. A member of an older release
-/// passes: it cannot fetch a value, and does not send a damaged file.
+/// Names the first such key, or fails if the member does not respond.
 pub(super) async fn check_values_exist(
     own: State,
     peers: &Peers,

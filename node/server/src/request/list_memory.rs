@@ -66,7 +66,7 @@ impl ListBudget {
     }
 
     /// Returns whether a list is waiting for memory.
-    pub fn is_short(&self) -> bool {
+    pub fn has_waiters(&self) -> bool {
         Arc::strong_count(&self.waiting) > 1
     }
 }
@@ -159,11 +159,11 @@ mod tests {
         assert!(third.try_resize(anyone, 8 * MIB) && !third.try_resize(anyone, 9 * MIB));
 
         let mut growing = Box::pin(second.resize(anyone, 50 * MIB));
-        assert!(growing.as_mut().now_or_never().is_none() && budget.is_short());
+        assert!(growing.as_mut().now_or_never().is_none() && budget.has_waiters());
         drop(third);
         assert!(growing.as_mut().now_or_never().is_none());
         assert!(first.try_resize(anyone, MIB));
-        assert!(growing.now_or_never().is_some() && !budget.is_short());
+        assert!(growing.now_or_never().is_some() && !budget.has_waiters());
         drop((first, second));
         assert_eq!((budget.pool.used(), budget.turn.used()), (0, 0));
     }

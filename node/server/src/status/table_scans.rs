@@ -154,8 +154,7 @@ pub async fn query_lists<T: DeserializeOwned>(store: &RaftStore, topic: &'static
     responses.into_iter().flatten().filter_map(parse).flatten().collect()
 }
 
-/// Returns the prefixes of each member's tables, by its ID. One that is unreachable, or runs release 0.6.0,
-/// is missing.
+/// Returns the prefixes of each member's tables, by its ID. One that is unreachable is missing.
 pub async fn query_declared_tables(store: &RaftStore) -> BTreeMap<u64, Vec<String>> {
     let query = |(id, _)| async move {
         let json =
@@ -166,8 +165,7 @@ pub async fn query_declared_tables(store: &RaftStore) -> BTreeMap<u64, Vec<Strin
     tables.into_iter().flatten().collect()
 }
 
-/// Returns the names of the members whose release is stale. One that is unreachable, or runs release
-/// 0.6.0, is not among them.
+/// Returns the names of the members whose release is stale. One that is unreachable is not among them.
 pub async fn query_stale_members(store: &RaftStore) -> Vec<String> {
     let query = |(id, name)| async move {
         let response = store.query_member(id, STALE_TOPIC, Bytes::new(), QUERY_TIMEOUT).await;

@@ -260,7 +260,7 @@ impl SizeLimiter {
         let spaces = BTreeMap::from_iter(join_all(queries).await.into_iter().flatten());
         let excess_of = |space: HistorySpaceV1| Reverse(space.excess_bytes(size, limit));
         let of_member = |id, capacity: &CapacityV1| {
-            // An older release reports only its disk. Its files are much like this node's.
+            // A member that did not respond has reported only its disk. Its files are much like this node's.
             let (free_bytes, free_min) = (capacity.disk_free_bytes, capacity.disk_free_min);
             let estimate = HistorySpaceV1 { free_bytes, free_min, ..own };
             excess_of(spaces.get(&id).copied().unwrap_or(estimate))

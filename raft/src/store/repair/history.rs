@@ -77,7 +77,7 @@ enum Need {
 }
 
 /// Replaces this node's checkpoint whenever there is a [`Need`].
-pub(crate) struct HistoryRepairer {
+pub(crate) struct StateRepairer {
     pub(crate) replacer: Arc<Replacer>,
     pub(crate) router: Arc<LeaderRouter>,
     pub(crate) transfer: LeadershipTransfer,
@@ -85,7 +85,7 @@ pub(crate) struct HistoryRepairer {
     pub(crate) repairs: IntCounter,
 }
 
-impl HistoryRepairer {
+impl StateRepairer {
     /// Runs until it is aborted.
     pub(crate) async fn run(self) {
         let mut logged = None;

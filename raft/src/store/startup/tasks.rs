@@ -32,7 +32,7 @@ use crate::store::maintenance::{
     catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness, wall_time,
 };
 use crate::store::options::StoreOptions;
-use crate::store::repair::history::{self as history_repair, HistoryRepairer, verify_values};
+use crate::store::repair::history::{self as history_repair, StateRepairer, verify_values};
 use crate::store::repair::superseded::ClusterPrecedence;
 use crate::store::repair::value_files::Repairer;
 use crate::store::repair::{file_scrub, log_recovery, refusal, scrub};
@@ -98,7 +98,7 @@ impl RaftStore {
         self.spawn(election_backoff::run(Arc::clone(&self.router), Arc::clone(&context.elections)));
         self.spawn(Arc::clone(&self.disk).run());
         self.spawn(Arc::clone(&self.membership).run_maintenance());
-        let replacer = self.spawn_history_repair(context);
+        let replacer = self.spawn_state_repair(context);
         self.spawn_rpc_server(context, listener, replacer);
         self.spawn_checkpointing(context);
         let collector = Arc::new(GarbageCollector {
@@ -177,7 +177,7 @@ impl RaftStore {
     }
 
     /// Returns the [`Replacer`], which a repair shares with the receiver of snapshots.
-    fn spawn_history_repair(&mut self, context: &TaskContext) -> Arc<Replacer> {
+    fn spawn_state_repair(&mut self, context: &TaskContext) -> Arc<Replacer> {
         let replacer = Arc::new(Replacer {
             live: self.state.clone(),
             log: self.log.clone(),
@@ -190,7 +190,7 @@ impl RaftStore {
             turn: tokio::sync::Mutex::default(),
         });
         let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
-        let repairer = HistoryRepairer {
+        let repairer = StateRepairer {
             replacer: Arc::clone(&replacer),
             router: Arc::clone(&self.router),
             transfer: LeadershipTransfer::new(self.raft.clone(), peers, leadership),

@@ -1,6 +1,6 @@
 //! Finds the feature level of a data directory. One that a newer release has raised to its own level
 //! is refused. One of any earlier release is opened, but below [`LEVEL_OLDEST`] only together with
-//! the other members; see `hearthdb_raft::membership`.
+//! the other members; see `hearthdb_raft::store::startup::upgrade_wait`.
 //!
 //! No single file has the feature level. The identity never changes, and the checkpoint may predate
 //! the log entry that raised the level. A level never decreases, so the highest one counts. That

@@ -33,7 +33,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of the bounds in one message. As JSON, they fit into a member RPC.
 const ANNOUNCED_BYTES_MAX: usize = 12 << 10;
 
-/// A request between members, in JSON. The response is the member's revision, or empty in release 0.6.0.
+/// A request between members, in JSON. The response is the member's revision.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Message {
