@@ -51,13 +51,17 @@ impl Checkpoints {
         if dir.try_exists()? {
             sync_directory(dir)?;
         }
+        // The manifest comes first, so that a missing directory is reported as corruption.
+        let (manifest, discarded) = match discard::load(dir)? {
+            Some((manifest, position)) => (manifest, Some(position)),
+            None => (ManifestV3::read(dir)?, None),
+        };
         let value_directory = ValueDirectory::new(dir, cache_bytes)?;
-        let (manifest, position, state) = match discard::load(dir)? {
-            Some((manifest, position)) => (manifest, position, None),
+        let (position, state) = match discarded {
+            Some(position) => (position, None),
             None => {
-                let manifest = ManifestV3::read(dir)?;
                 let state = load::load(dir, dir, &value_directory, &manifest, ValueLog::open)?;
-                (manifest, CheckpointPosition::from(&state), Some(state))
+                (CheckpointPosition::from(&state), Some(state))
             }
         };
         let (position, next_base) = (Arc::new(position), next_base_number(dir)?);
