@@ -75,7 +75,7 @@ impl Usage {
     }
 }
 
-/// What is known about the gaps in the state's memory. Sizes are in bytes.
+/// The known gaps in the state's memory. Sizes are in bytes.
 #[derive(Debug, Default)]
 struct Gaps {
     /// The result of the last census, and the usage at that time.

@@ -36,7 +36,7 @@ fn page_of(address: usize) -> u64 {
     address as u64 / PAGE_BYTES
 }
 
-/// What a state has in one block.
+/// The allocations of a state in one block.
 #[derive(Clone, Copy, Default)]
 struct Block {
     live_bytes: u64,

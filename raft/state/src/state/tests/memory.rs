@@ -1,4 +1,4 @@
-//! What a full store must allow, and the moves that return memory.
+//! The writes that a full store must accept, and the moves that return memory.
 
 use super::*;
 use crate::state::defragmentation::Census;
