@@ -266,6 +266,9 @@ pub struct JobRow {
     /// The session of the worker whose attempt has no recorded end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker: Option<u64>,
+    /// The progress of the handler's calls of `for_each` and `delete`. Release 0.7.0 keeps it, unread.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub changes: Option<Box<RawValue>>,
     /// The argument of the handler, exactly as it was enqueued.
     pub payload: Box<RawValue>,
     #[serde(flatten)]
@@ -290,6 +293,7 @@ impl JobRow {
             former_key: take(&mut members, "former_key")?,
             scheduled_at_ms: take(&mut members, "scheduled_at_ms")?,
             worker: take(&mut members, "worker")?,
+            changes: members.remove("changes"),
             payload: members.remove("payload").ok_or_else(|| not_a_job("it has no payload"))?,
             unknown: members,
         })
