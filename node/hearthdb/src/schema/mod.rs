@@ -15,7 +15,7 @@ mod batch;
 pub(crate) mod catalog;
 pub(crate) mod guard;
 mod indexes;
-mod release;
+pub(crate) mod release;
 mod row_check;
 mod scan;
 

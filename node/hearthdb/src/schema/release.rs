@@ -27,7 +27,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// has the sizes of the segments, and the relocations, whose addresses any change of the code shifts.
 const EXECUTABLE_HEAD_BYTES: u64 = 1 << 20;
 
-static EXECUTABLE_HASH: LazyLock<Option<u64>> = LazyLock::new(|| {
+pub(crate) static EXECUTABLE_HASH: LazyLock<Option<u64>> = LazyLock::new(|| {
     let warn = |error: &io::Error| {
         tracing::warn!(%error, "cannot read the executable, so only a new version has its rows checked");
     };
