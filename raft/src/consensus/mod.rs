@@ -7,6 +7,7 @@
 //! | `capacity` | the disk space and the quota that a quorum has |
 //! | `idempotency_quota` | enforces the capacity of the idempotency table |
 //! | `read_index` | determines the log index that a linearizable read must wait for |
+//! | `expiry_gate` | holds back reads and writes until the keys that expired in an outage are removed |
 //! | `history_check` | detects that this node's committed entries differ from the leader's |
 //! | `election_gate` | controls whether this node may campaign |
 //! | `state_machine` | adapts the state and its checkpoints to openraft |
@@ -17,6 +18,7 @@ mod batcher;
 mod bulk_delete;
 pub(crate) mod capacity;
 pub(crate) mod election_gate;
+pub(crate) mod expiry_gate;
 pub(crate) mod history_check;
 pub(crate) mod idempotency_quota;
 pub(crate) mod memory_pressure;

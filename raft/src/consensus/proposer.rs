@@ -16,6 +16,7 @@ use hearthdb_state::state::{memory, memory_growth};
 use hearthdb_state::types::member::cluster_feature_level;
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use hearthdb_state::value_log::ValueDirectory;
+use hearthdb_storage::log::LogStore;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -26,6 +27,7 @@ use crate::clock::cluster_clock::Clock;
 use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::bulk_delete::{self, LargeDeleteGuard, LargeDeleteLock};
 use crate::consensus::capacity::ClusterCapacity;
+use crate::consensus::expiry_gate::ExpiryGate;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
@@ -45,6 +47,8 @@ pub(crate) struct ProposalLimits {
 
 /// Validates commands and proposes them while this node is the leader.
 pub(crate) struct Proposer {
+    pub(crate) expiry_gate: Arc<ExpiryGate>,
+    pub(crate) log: LogStore,
     raft: Raft,
     state: StateHandle,
     values: Arc<ValueDirectory>,
@@ -54,7 +58,7 @@ pub(crate) struct Proposer {
     batcher: Arc<ProposalBatcher>,
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
-    capacity: Arc<ClusterCapacity>,
+    pub(crate) capacity: Arc<ClusterCapacity>,
     stall_detector: StallDetector,
     tracer: Option<Arc<Tracer>>,
 }
@@ -62,6 +66,7 @@ pub(crate) struct Proposer {
 /// The components that a [`Proposer`] shares with the rest of the node, and its limits.
 pub(crate) struct ProposerParts {
     pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
     pub(crate) state: StateHandle,
     pub(crate) values: Arc<ValueDirectory>,
     pub(crate) limits: ProposalLimits,
@@ -74,8 +79,18 @@ pub(crate) struct ProposerParts {
 
 impl Proposer {
     pub(crate) fn new(parts: ProposerParts) -> Arc<Self> {
-        let ProposerParts { raft, state, values, limits, metrics, capacity, stall, clock, tracer } =
-            parts;
+        let ProposerParts {
+            raft,
+            log,
+            state,
+            values,
+            limits,
+            metrics,
+            capacity,
+            stall,
+            clock,
+            tracer,
+        } = parts;
         let batcher = ProposalBatcher::new(
             raft.clone(),
             Arc::clone(&clock),
@@ -86,6 +101,8 @@ impl Proposer {
             limits.request_timeout,
         );
         Arc::new(Self {
+            expiry_gate: Arc::new(ExpiryGate::new()),
+            log,
             raft,
             state,
             values,
@@ -101,12 +118,14 @@ impl Proposer {
         })
     }
 
-    /// Calls [`Proposer::propose_until`] with a deadline of one request timeout.
+    /// Like [`Proposer::propose_until`] with a deadline of one request timeout, for the leader's own
+    /// maintenance. That does not wait for the [`ExpiryGate`], because it may have to open it.
     ///
     /// # Errors
     /// See [`Proposer::propose_until`].
     pub(crate) async fn propose(&self, command: Command) -> ProposeResult {
-        self.propose_until(command, Instant::now() + self.limits.request_timeout).await
+        let deadline = Instant::now() + self.limits.request_timeout;
+        Self::await_outcome(deadline, |caller| self.enqueue(command, caller)).await
     }
 
     /// Proposes `command` and waits until it is applied locally, which happens after a majority has
@@ -114,11 +133,18 @@ impl Proposer {
     ///
     /// # Errors
     /// Every error except `OutcomeUnknown` means that the command was not proposed.
-    pub(crate) async fn propose_until(&self, command: Command, deadline: Instant) -> ProposeResult {
+    pub(crate) async fn propose_until(
+        self: &Arc<Self>,
+        command: Command,
+        deadline: Instant,
+    ) -> ProposeResult {
+        Self::await_outcome(deadline, |caller| self.enqueue_after_expiry(command, caller)).await
+    }
+
+    async fn await_outcome(deadline: Instant, enqueue: impl FnOnce(Caller)) -> ProposeResult {
         let (sender, outcome) = oneshot::channel();
         let span = traces::is_sampled().then(|| Self::new_span("internal"));
-        let caller = Caller::new(Recipient::Local(sender), Instant::now(), deadline, span);
-        self.enqueue(command, caller);
+        enqueue(Caller::new(Recipient::Local(sender), Instant::now(), deadline, span));
         // A caller always responds before it is dropped.
         outcome.await.unwrap_or_else(|_| Err(node_stopped()))
     }
@@ -126,7 +152,7 @@ impl Proposer {
     /// Proposes a forwarded `command` and calls `respond` exactly once with the result.
     /// `trace_context` is set if the request is traced.
     pub(crate) fn propose_with(
-        &self,
+        self: &Arc<Self>,
         command: Command,
         trace_context: Option<TraceContext>,
         respond: impl FnOnce(ProposeResult) + Send + 'static,
@@ -139,7 +165,23 @@ impl Proposer {
             self.tracer.as_ref()?.continue_trace(parent, Self::new_span("server"))
         });
         let caller = Caller::new(Recipient::Peer(Box::new(respond)), now, deadline, span);
-        self.enqueue(command, caller);
+        self.enqueue_after_expiry(command, caller);
+    }
+
+    fn enqueue_after_expiry(self: &Arc<Self>, command: Command, caller: Caller) {
+        if self.expiry_gate.is_open() {
+            return self.enqueue(command, caller);
+        }
+        let gate = Arc::clone(&self.expiry_gate);
+        let proposer = Arc::downgrade(self);
+        // A caller that is dropped learns that its command was not proposed, and retries.
+        tokio::spawn(async move {
+            if gate.wait().await
+                && let Some(proposer) = proposer.upgrade()
+            {
+                proposer.enqueue(command, caller);
+            }
+        });
     }
 
     fn new_span(kind: &'static str) -> Span {

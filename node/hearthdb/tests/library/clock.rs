@@ -1,5 +1,7 @@
 //! Tests that skip time.
 
+mod outages;
+
 use std::cell::Cell;
 use std::time::{Duration, SystemTime};
 

@@ -38,6 +38,7 @@ use openraft::ServerState;
 use openraft::metrics::RaftMetrics;
 use parking_lot::Mutex;
 
+use crate::consensus::expiry_gate::ExpiryGate;
 use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
@@ -69,6 +70,7 @@ struct QuorumChecker {
     current_vote: Arc<CurrentVote>,
     peers: Arc<Peers>,
     state_handle: StateHandle,
+    expiry_gate: Arc<ExpiryGate>,
     term_commit: Mutex<Option<TermCommit>>,
     /// The last quorum that confirmed this node's leadership, including this node.
     last_quorum: Mutex<BTreeSet<u64>>,
@@ -81,12 +83,14 @@ impl ReadIndex {
         current_vote: Arc<CurrentVote>,
         peers: Arc<Peers>,
         state_handle: StateHandle,
+        expiry_gate: Arc<ExpiryGate>,
     ) -> Self {
         let checker = Arc::new(QuorumChecker {
             raft,
             current_vote,
             peers,
             state_handle,
+            expiry_gate,
             term_commit: Mutex::default(),
             last_quorum: Mutex::default(),
         });
@@ -120,8 +124,8 @@ impl ReadIndex {
     /// queries to other voters.
     ///
     /// # Errors
-    /// Returns [`ReadRejectionV1`] if this node is not the leader, or no majority confirmed its
-    /// leadership in time.
+    /// Returns [`ReadRejectionV1`] if this node is not the leader, no majority confirmed its
+    /// leadership in time, or the [`ExpiryGate`] stays closed.
     pub(crate) async fn request_index(&self) -> Result<u64, ReadRejectionV1> {
         self.coalesced.request().await.unwrap_or(Err(ReadRejectionV1::NotLeader(None)))
     }
@@ -133,10 +137,10 @@ impl ReadIndex {
     }
 
     /// Returns a read index for reads on `node`, which reported holding `vote` after they started.
-    /// Returns `None` unless the two nodes' votes form a quorum.
+    /// Returns `None` unless the two nodes' votes form a quorum, and the [`ExpiryGate`] is open.
     pub(crate) fn index_for_follower_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
         let term_commit = self.checker.current_term_commit()?;
-        if !vote.same_term_and_candidate(&term_commit.vote) {
+        if !vote.same_term_and_candidate(&term_commit.vote) || !self.checker.expiry_gate.is_open() {
             return None;
         }
         let votes = BTreeSet::from([self.checker.own_id(), node]);
@@ -170,6 +174,10 @@ impl QuorumChecker {
             Some(term_commit) => term_commit,
             None => self.await_term_commit().await?,
         };
+        // The index must cover the removals that have opened the gate.
+        if !self.expiry_gate.is_open() && !self.expiry_gate.wait().await {
+            return Err(ReadRejectionV1::NoQuorum);
+        }
         let index = self.read_index(term_commit);
         let membership = latest_membership(&self.raft);
         let mut votes = BTreeSet::from([self.own_id()]);

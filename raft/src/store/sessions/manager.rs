@@ -243,7 +243,9 @@ impl SessionManager {
         let has_quorum = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
-        (is_sole_voter || has_quorum) && self.stall_detector.stalled_for().is_none()
+        (is_sole_voter || has_quorum)
+            && self.stall_detector.stalled_for().is_none()
+            && self.proposer.expiry_gate.is_open()
     }
 
     /// Proposes the removal of expired sessions in batches of limited size.

@@ -117,10 +117,9 @@ fn create_router(
     stall: &StallDetector,
 ) -> (Arc<LeaderRouter>, JoinHandle<()>) {
     let Replica { raft, state, log, peers, .. } = replica;
-    let read_index =
-        ReadIndex::new(raft.clone(), log.current_vote(), Arc::clone(peers), state.clone());
     let proposer = Proposer::new(ProposerParts {
         raft: raft.clone(),
+        log: log.clone(),
         state: state.clone(),
         values: Arc::clone(replica.checkpoints.value_directory()),
         limits: proposal_limits(options),
@@ -130,6 +129,13 @@ fn create_router(
         clock: Arc::clone(&replica.clock),
         tracer: options.tracer.clone(),
     });
+    let read_index = ReadIndex::new(
+        raft.clone(),
+        log.current_vote(),
+        Arc::clone(peers),
+        state.clone(),
+        Arc::clone(&proposer.expiry_gate),
+    );
     let (leadership, task) =
         leader_router::watch_leadership(raft, &metrics.gauges, replica.last_term);
     let history = HistoryCheck::new(raft.clone(), log.clone(), state.clone(), Arc::clone(peers));
