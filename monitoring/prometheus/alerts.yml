@@ -337,8 +337,8 @@ groups:
           summary: The queue {{ $labels.queue }} has failed jobs.
           runbook: docs/runbooks/alerts.md#hearthjobsfailed
 
-      # This is long before a job has used all of its attempts. That of a schedule never does, if the next
-      # slot replaces it.
+      # This is long before a job has used all of its attempts. One with a key never does, if the next
+      # enqueue replaces it.
       - alert: HearthAttemptsFailing
         expr: |
           (sum by (job, queue) (increase(hearth_queue_attempts_total{outcome=~"retried|failed|superseded"}[15m])) >= 5)

@@ -43,9 +43,13 @@ impl Id {
         Self(Builder::from_custom_bytes(bytes).into_uuid())
     }
 
-    /// Returns the lowest ID of this millisecond.
-    pub(crate) fn at(time_ms: u64) -> Self {
-        Self(Builder::from_unix_timestamp_millis(time_ms, &[0; 10]).into_uuid())
+    /// Returns the ID of the job of a schedule's slot. A worker takes all those of one schedule for
+    /// jobs with the key `schedule_key`, and so keeps them apart.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of_slot(schedule_key: &str, slot_ms: u64) -> Self {
+        let id = Self(Builder::from_unix_timestamp_millis(slot_ms, &[0; 10]).into_uuid());
+        id.with_job_key(schedule_key)
     }
 
     /// Returns the hash of the key, if this is the ID of a job that has one.

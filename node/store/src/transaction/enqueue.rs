@@ -45,15 +45,39 @@ impl Transaction {
         self.request_job(Ok(JobRequest { keys, key, payload: None, start: AT_ONCE }));
     }
 
-    /// Adds the job of a schedule's slot. Its ID depends only on `key` and `slot_ms`.
+    /// Adds the job of a schedule's slot.
     #[doc(hidden)]
-    pub fn enqueue_slot(&self, queue: &'static str, key: &str, slot_ms: u64, payload: Bytes) {
+    pub fn enqueue_slot(
+        &self,
+        keys: QueueKeys<'static>,
+        key: &str,
+        id: Id,
+        slot_ms: u64,
+        payload: Bytes,
+    ) {
         self.request_job(Ok(JobRequest {
-            keys: QueueKeys(queue),
+            keys,
             key: Some(key.to_owned()),
             payload: Some(payload),
-            start: Start::Slot(slot_ms),
+            start: Start::Slot { id, slot_ms },
         }));
+    }
+
+    /// Returns whether the latest job with `key` waits or runs.
+    #[doc(hidden)]
+    pub async fn has_job(&self, keys: QueueKeys<'_>, key: &str) -> Result<bool> {
+        let latest = decode_location(self.get_json(&keys.latest(key)).await?);
+        let Some(job) = latest else { return Ok(false) };
+        Ok(self.get_json(&keys.job(job)).await?.is_some()
+            || self.get_json(&keys.job(JobLocation::running(job.id))).await?.is_some())
+    }
+
+    /// Returns whether the latest job with `key` waits, and has never started.
+    #[doc(hidden)]
+    pub async fn has_new_job(&self, keys: QueueKeys<'_>, key: &str) -> Result<bool> {
+        let latest = decode_location(self.get_json(&keys.latest(key)).await?);
+        let Some(job) = latest else { return Ok(false) };
+        Ok(self.get_json(&keys.job(job)).await?.is_some_and(|row| is_new_row(&row)))
     }
 
     /// Deletes the row of a job, and returns its value.
@@ -133,7 +157,9 @@ impl Transaction {
         let (mut location, scheduled_at_ms) = start.locate(clock.clock_ms);
         let row = payload.map(|payload| new_row(&payload, key.as_deref(), scheduled_at_ms));
         if let Some(key) = &key {
-            location.id = location.id.with_job_key(key);
+            if !matches!(start, Start::Slot { .. }) {
+                location.id = location.id.with_job_key(key);
+            }
             let latest_key = keys.latest(key);
             let latest = decode_location(self.read_job_row(&latest_key).await?);
             if let Some(old) = latest
@@ -182,7 +208,7 @@ impl Transaction {
 
 impl Start {
     fn is_at_once(self) -> bool {
-        matches!(self, Self::After(Duration::ZERO) | Self::Slot(_))
+        matches!(self, Self::After(Duration::ZERO) | Self::Slot { .. })
     }
 
     /// Returns the location of a new job, and the wall time for which it is enqueued.
@@ -194,7 +220,7 @@ impl Start {
             Self::At(due_ms) => {
                 (JobLocation { state: JobState::Scheduled, due_ms, id: Id::new() }, Some(due_ms))
             }
-            Self::Slot(slot_ms) => (JobLocation::waiting(clock_ms, Id::at(slot_ms)), Some(slot_ms)),
+            Self::Slot { id, slot_ms } => (JobLocation::waiting(clock_ms, id), Some(slot_ms)),
         }
     }
 }

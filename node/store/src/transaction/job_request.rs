@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::Id;
 use crate::queue::layout::QueueKeys;
 
 /// An enqueue or a cancellation whose rows are not written yet.
@@ -33,6 +34,9 @@ pub(super) enum Start {
     After(Duration),
     /// Milliseconds since the Unix epoch, on the leader's wall clock.
     At(u64),
-    /// At once, for the slot of a schedule at this time.
-    Slot(u64),
+    /// At once and with this ID, for the slot of a schedule.
+    Slot {
+        id: Id,
+        slot_ms: u64,
+    },
 }

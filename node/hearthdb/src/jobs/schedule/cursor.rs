@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::jobs::JobHost;
 use crate::jobs::members::query_members;
 
-/// By the name of the schedule. The key of a cursor is also the key of the schedule's jobs.
+/// By the name of the schedule.
 pub(super) const CURSORS: Table<Cursor> = Table::new(SCHEDULE_PREFIX);
 const REPLACED_MAX: usize = 8;
 /// Maximum number of cursors to read, and size of each. Clients can write under the same prefix.
@@ -34,6 +34,18 @@ pub(super) struct Cursor {
     /// For the status.
     pub(super) last_slot_ms: Option<u64>,
     pub(super) next_slot_ms: Option<u64>,
+    /// If the queue was paused at the latest slot, the slot in the key of the job of that pause.
+    pub(super) paused_slot_ms: Option<u64>,
+    /// The latest failed job that a full backlog has caused.
+    pub(super) overflow: Option<Overflow>,
+}
+
+/// The slots that one failed job stands for, because the backlog was full.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub(super) struct Overflow {
+    /// The slot of the job.
+    pub(super) first_slot_ms: u64,
+    pub(super) slots: u64,
 }
 
 impl Cursor {

@@ -1,4 +1,4 @@
-//! Schedules, which enqueue a job for each of their [`slots`].
+//! Schedules, which add a job to their [`backlog`] for each of their [`slots`].
 //!
 //! Every node that declares a schedule runs it, without a lock. One transaction enqueues the job of a
 //! slot, and moves the schedule's cursor to that slot. The cursor never moves back, so no slot has two
@@ -10,6 +10,7 @@
 //! enqueue its slots while such a member may only be down. Their own slots would repeat its jobs, so those
 //! apply again only once every member has said that it lacks the newer definition.
 
+mod backlog;
 pub(super) mod cursor;
 pub(crate) mod slots;
 
@@ -18,13 +19,14 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use hearthdb_raft::ClockShift;
-use hearthdb_store::queue::layout::{NAME_BYTES_MAX, is_valid_name};
+use hearthdb_store::queue::layout::{NAME_BYTES_MAX, QueueKeys, is_valid_name};
 use hearthdb_store::{Code, Result};
 use tokio::time::timeout;
 
 use crate::jobs::JobHost;
 use crate::jobs::leader_clock::{LeaderClock, READING_TTL, SLEEP_MAX};
 use crate::jobs::members::query_members;
+use crate::jobs::schedule::backlog::{BACKLOG_JOBS_MAX, Backlog};
 use crate::jobs::schedule::cursor::{CURSORS, Cursor};
 use crate::jobs::schedule::slots::{Schedule, Slots};
 
@@ -51,8 +53,7 @@ struct Successor<'a> {
 pub(super) struct ScheduleRunner {
     name: &'static str,
     definition: String,
-    queue: &'static str,
-    payload: Bytes,
+    backlog: Backlog,
     /// The clock's shift before the node was ready. A test may skip slots before the first tick.
     initial_shift_ms: u64,
     /// The time of the latest tick. If this definition takes effect, it begins with the slots since then.
@@ -81,8 +82,7 @@ impl ScheduleRunner {
             runners.push(Self {
                 name,
                 definition: schedule.definition,
-                queue,
-                payload,
+                backlog: Backlog::new(name, QueueKeys(queue), payload, schedule.is_latest_only),
                 initial_shift_ms: shift.as_ms(),
                 ticked_ms: None,
             });
@@ -183,7 +183,7 @@ impl ScheduleRunner {
             let absent = absent.filter(|successor| successor.definition == stored.definition);
             let mut cursor = stored.clone();
             match absent {
-                None if stored.replaced.contains(&self.definition) => return Ok(stored),
+                None if stored.replaced.contains(&self.definition) => return Ok((stored, false)),
                 None if stored.definition == self.definition => {}
                 None => cursor.redefine(&self.definition, since_ms),
                 Some(Successor { is_gone: false, .. }) => {}
@@ -193,18 +193,28 @@ impl ScheduleRunner {
                     cursor.replaced.retain(|replaced| replaced != definition);
                 }
             }
-            let Some(slots) = Slots::parse(&cursor.definition) else { return Ok(stored) };
+            let Some(slots) = Slots::parse(&cursor.definition) else { return Ok((stored, false)) };
+            let mut is_full = false;
             if let Some(slot_ms) = slots.latest(cursor.slot_ms, now_ms) {
                 cursor.slot_ms = slot_ms;
                 cursor.last_slot_ms = Some(slot_ms);
-                tx.enqueue_slot(self.queue, key.as_str(), slot_ms, self.payload.clone());
+                is_full = !self.backlog.add(tx, &host.raft, &mut cursor).await?;
             }
             cursor.next_slot_ms = slots.next_after(cursor.slot_ms);
             if cursor != stored {
                 tx.put(key, &cursor);
             }
-            Ok(cursor)
+            Result::<_>::Ok((cursor, is_full))
         });
-        transaction.await
+        let (cursor, is_full) = transaction.await?;
+        if is_full && host.node.hosted.jobs.log_throttle.should_log(CURSORS.key(self.name).as_str())
+        {
+            tracing::error!(
+                schedule = self.name,
+                "a slot failed, because the backlog has reached the limit of {BACKLOG_JOBS_MAX} jobs. \
+                 See hearth queue jobs"
+            );
+        }
+        Ok(cursor)
     }
 }

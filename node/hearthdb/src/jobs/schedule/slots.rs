@@ -19,6 +19,7 @@ pub struct Schedule {
     /// Identifies the slots in the store and in the status, so its form is frozen.
     pub(super) definition: String,
     pub(super) slots: Result<Slots, String>,
+    pub(super) is_latest_only: bool,
 }
 
 impl Schedule {
@@ -31,7 +32,8 @@ impl Schedule {
         } else {
             Ok(Slots::Interval { interval_ms })
         };
-        Self { definition: format!("every {}", humantime::format_duration(interval)), slots }
+        let definition = format!("every {}", humantime::format_duration(interval));
+        Self { definition, slots, is_latest_only: false }
     }
 
     /// Has the slots of a cron expression in an IANA time zone:
@@ -48,7 +50,15 @@ impl Schedule {
     /// renews them.
     pub fn cron(expression: &str, time_zone: &str) -> Self {
         let definition = format!("{expression} {time_zone}");
-        Self { definition, slots: Slots::cron(expression, time_zone) }
+        Self { definition, slots: Slots::cron(expression, time_zone), is_latest_only: false }
+    }
+
+    /// Lets the job of each slot replace the previous one, if that still waits for its first attempt or
+    /// a retry: `Schedule::every(interval).latest_only()`. Use it if each run does all the work that is
+    /// due, as the refresh of a cache does. Such a schedule has no backlog.
+    #[must_use]
+    pub fn latest_only(self) -> Self {
+        Self { is_latest_only: true, ..self }
     }
 }
 

@@ -1,5 +1,7 @@
 //! Schedules. The unit tests cover their slots.
 
+mod backlog;
+
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use hearth::testing::Cluster;
