@@ -82,9 +82,12 @@ impl App {
     /// ```
     ///
     /// A slot has at most one job, whose ID depends only on `name` and the slot. If slots were missed,
-    /// as while the cluster was down, the latest gets a job. The jobs of a schedule share a
-    /// [key](crate::request::Enqueue::key), so they never overlap, and each replaces one that still waits.
-    /// A new or changed schedule begins with its next slot, and one that no node declares ends.
+    /// as while the cluster was down or the queue was paused, the latest gets a job. A new or changed
+    /// schedule begins with its next slot, and one that no node declares ends.
+    ///
+    /// The jobs of a schedule never overlap. Each is kept until it succeeds or is listed as failed, unless
+    /// the schedule wants [only the latest](Schedule::latest_only). While 1,000 are unfinished, further
+    /// slots are listed as one failed job.
     ///
     /// The node does not start if `schedule` is invalid, or `name` is not unique. Like that of a queue,
     /// it has 1 to 64 ASCII letters, digits, `-`, `_` and `.`.
