@@ -287,6 +287,36 @@ async fn log_appends_block_on_full_disk_and_resume() {
     }
 }
 
+/// Requests otherwise wait for the removal of expired keys, which this disk would never allow.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: mounts a tmpfs"]
+async fn reads_continue_while_no_key_can_expire() {
+    let flags = ["--storage-disk-free-min=8MiB", "--storage-checkpoint-interval=1h"];
+    let cluster = start_on_volumes(1, 96, &flags).await;
+    let client = &cluster.node(0).client;
+    // One key expires in each second.
+    let put =
+        |n| json!({ "op": "put", "key": format!("t{n}"), "text": "", "ttl": format!("{n}s") });
+    let body = json!({ "operations": (1..=600).map(put).collect::<Vec<Value>>() });
+    client.send_ok("POST /v1/batch", body).await;
+    // A delete needs space in the log, even if its key does not exist.
+    let delete = format!("DELETE /v1/kv/{}", "k".repeat(1000));
+    wait_until("the log waits for disk space", async || {
+        fill_leaving(&cluster, 0, 0);
+        join_all((0..100).map(|_| client.request(&delete, &[], ""))).await;
+        read_log(cluster.node(0)).contains("log writes are blocked")
+    })
+    .await;
+
+    let expired_keys = async || {
+        let page = client.get_json("v1/kv?prefix=t&limit=1000").await.ok()?;
+        Some(page["items"].as_array()?.iter().filter(|key| key["expires_in_ms"] == 0).count())
+    };
+    wait_until("a read finds expired keys", async || expired_keys().await > Some(5)).await;
+    cluster.node(0).volume.as_ref().unwrap().remove_filler().unwrap();
+    wait_until("the keys expire", async || expired_keys().await == Some(0)).await;
+}
+
 /// Another process fills the disk while a checkpoint is due. The checkpoint is postponed,
 /// operations that do not grow the data continue, and the checkpoint is written automatically once
 /// space is available.
