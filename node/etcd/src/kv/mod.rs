@@ -6,6 +6,7 @@
 //! cheaper path.
 
 pub(super) mod read;
+mod reply_size;
 mod request;
 
 use std::sync::Arc;
@@ -17,24 +18,22 @@ use hearthdb_etcd_api::proto::{
     PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
     ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
 };
-use hearthdb_model::limits::VALUE_BYTES_MAX;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::pacer::Cost;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{LARGE_TXN_READ_BYTES_MAX, Op, Txn};
-use hearthdb_state::command::query::ENTRY_OVERHEAD_BYTES;
 use hearthdb_state::command::reply::{
     Rejection, Reply, SessionError, TxnError, TxnReply, TxnResult,
 };
 use hearthdb_state::mvcc::query::QueryLimits;
 use hearthdb_state::state::policy::Action;
-use hearthdb_state::state::record::Record;
 
 use crate::call::Call;
 use crate::convert::entry;
 use crate::error::{Error, EtcdError};
 use crate::kv::read::{RESPONSE_MEMORY_FACTOR, UnreadPairs};
+use crate::kv::reply_size::{Access, reply_bytes};
 use crate::kv::request::TxnSummary;
 
 /// Maximum number of keys that are counted to estimate the cost of a range in a transaction.
@@ -164,35 +163,16 @@ async fn txn_cost(call: &Call, summary: &TxnSummary) -> Result<Cost, Error> {
     Ok(Cost(cost))
 }
 
-/// Estimates the size of a transaction's reply from the local state, up to `bytes_max`.
-fn reply_bytes(store: &RaftStore, summary: &TxnSummary, bytes_max: usize) -> usize {
-    let Ok(view) = store.unchecked_view() else { return bytes_max };
-    let (mut bytes, mut probes) = (0_usize, COST_PROBE_KEYS_MAX);
-    for query in &summary.returned {
-        let is_in_order = query.is_plain() && !query.reverse;
-        let examined_max = if is_in_order || query.limit == 0 { query.limit } else { usize::MAX };
-        let mut records = view.client_keys(&query.range).take(examined_max);
-        let size = |it: &Record| ENTRY_OVERHEAD_BYTES + it.key().len() + it.value_bytes();
-        let mut sizes = Vec::from_iter(records.by_ref().take(probes).map(size));
-        probes -= sizes.len();
-        // Another order or a filter may select the largest pairs, or any that was not examined.
-        sizes.sort_unstable();
-        bytes = bytes.saturating_add(match records.next() {
-            None => sizes.iter().rev().take(query.limit).sum(),
-            Some(_) => query.limit.saturating_mul(VALUE_BYTES_MAX),
-        });
-    }
-    if summary.has_past_read { bytes_max } else { bytes.min(bytes_max) }
-}
-
 /// Runs a transaction, and returns its reply and the store's revision after it.
 async fn execute(call: &Call, txn: Txn, summary: &TxnSummary) -> Result<(TxnReply, u64), Error> {
     let store = call.store().await?;
     let bytes_max = LARGE_TXN_READ_BYTES_MAX;
     // An applied write can no longer wait, so memory for its response is reserved first. Only
     // concurrent writes make the estimate too low.
-    if !summary.returned.is_empty() {
-        let bytes = reply_bytes(store, summary, usize::try_from(bytes_max).unwrap_or_default());
+    if summary.reply_inputs.iter().any(|it| matches!(it, Access::Read(_))) {
+        let view = store.unchecked_view().ok().filter(|_| !summary.has_past_read);
+        let bytes = view.map_or(usize::MAX, |view| reply_bytes(&view, &summary.reply_inputs));
+        let bytes = bytes.min(usize::try_from(bytes_max).unwrap_or_default());
         call.hold(call.reserve(bytes * RESPONSE_MEMORY_FACTOR).await?);
     }
     let (reply, revision) = if txn.is_read_only() {

@@ -17,6 +17,7 @@ use hearthdb_state::command::query::{Comparison, Operand, Operator, RangeQuery, 
 
 use crate::convert::{UNBOUNDED_END, key_range, writable_key};
 use crate::error::{Error, EtcdError};
+use crate::kv::reply_size::Access;
 
 const OPERATORS: &str = "EQUAL, GREATER, LESS or NOT_EQUAL";
 const TARGETS: &str = "VERSION, CREATE, MOD, VALUE or LEASE";
@@ -30,8 +31,8 @@ pub(super) struct TxnSummary {
     pub(super) scans: Vec<KeyRange>,
     /// The `key` and `range_end` of each delete that can remove several keys.
     pub(super) range_deletes: Vec<(Bytes, Bytes)>,
-    /// The queries for the pairs that may be returned.
-    pub(super) returned: Vec<RangeQuery>,
+    /// The reads and writes of all branches, in order.
+    pub(super) reply_inputs: Vec<Access>,
     pub(super) has_past_read: bool,
     has_serializable_read: bool,
     has_linearizable_read: bool,
@@ -182,14 +183,17 @@ impl TxnSummary {
                 self.has_linearizable_read |= !range.serializable;
                 let query = range_query(range)?;
                 self.has_past_read |= query.revision.is_some();
-                self.returned.push(query.clone());
+                self.reply_inputs.push(Access::Read(query.clone()));
                 TxnOp::Range(query)
             }
             TxnRequestOp::Put(put) => {
                 let key = put_key(put)?;
                 let range = self.add_access(&key, &[])?;
-                self.returned
-                    .extend(put.prev_kv.then(|| RangeQuery { limit: 1, ..RangeQuery::new(range) }));
+                if put.prev_kv {
+                    let previous = RangeQuery { limit: 1, ..RangeQuery::new(range) };
+                    self.reply_inputs.push(Access::Read(previous));
+                }
+                self.reply_inputs.push(Access::Put(key.clone(), put.value.len()));
                 TxnOp::Set {
                     key,
                     value: (!put.ignore_value).then(|| put.value.clone()),
@@ -208,7 +212,10 @@ impl TxnSummary {
                     self.range_deletes.push(bounds);
                 }
                 let range = self.add_access(&delete.key, &delete.range_end)?;
-                self.returned.extend(delete.prev_kv.then(|| RangeQuery::new(range.clone())));
+                if delete.prev_kv {
+                    self.reply_inputs.push(Access::Read(RangeQuery::new(range.clone())));
+                }
+                self.reply_inputs.push(Access::Delete(range.clone()));
                 TxnOp::DeleteRange { range, return_previous: delete.prev_kv }
             }
             TxnRequestOp::Txn(nested) => TxnOp::Txn(self.add_txn(nested, nested_ops_max)?),
