@@ -51,7 +51,7 @@ use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
 use crate::consensus::state_machine::Raft;
-use crate::consensus::write_cost::BATCH_CHANGE_BYTES_MAX;
+use crate::consensus::write_cost::{BATCH_CHANGE_BYTES_MAX, WriteCost};
 
 /// Maximum number of batches in flight between nearby members. With one, the disks would idle while
 /// responses are in transit. With more, batches get smaller and cost more CPU time per command.
@@ -102,6 +102,10 @@ struct Queue {
     commands_in_flight: usize,
     /// The memory that is reserved for the commands that are queued or in flight.
     reserved_memory_bytes: u64,
+    /// The rows and index entries of all commands that were ever queued, and of those among them that are
+    /// no longer queued or in flight.
+    queued_entries: u64,
+    finished_entries: u64,
     pipeline: Pipeline,
     /// The estimated duration of a sync on the quorum.
     sync_duration: Duration,
@@ -122,13 +126,36 @@ struct CommitDelay {
     deadline: Instant,
 }
 
-/// Returns the memory that is reserved for `proposals`.
-fn reserved_memory_bytes(proposals: &[Proposal]) -> u64 {
-    proposals.iter().map(|it| it.cost.memory_bytes).sum()
+/// The part of some commands' costs that the queue counts until they have finished.
+#[derive(Clone, Copy, Default)]
+struct Reserved {
+    memory_bytes: u64,
+    entries: u64,
+}
+
+impl Reserved {
+    fn of(proposals: &[Proposal]) -> Self {
+        Self {
+            memory_bytes: proposals.iter().map(|it| it.cost.memory_bytes).sum(),
+            entries: proposals.iter().map(|it| it.cost.entries).sum(),
+        }
+    }
 }
 
 impl Queue {
+    /// Returns whether `cost` is that of a delete to whose ranges too much may have been added.
+    fn is_overtaken(&self, cost: &WriteCost) -> bool {
+        cost.queued_entries_max.is_some_and(|max| self.queued_entries + cost.entries > max)
+    }
+
+    fn release(&mut self, reserved: Reserved) {
+        self.reserved_memory_bytes -= reserved.memory_bytes;
+        self.finished_entries += reserved.entries;
+    }
+
     fn push(&mut self, proposal: Proposal) {
+        self.reserved_memory_bytes += proposal.cost.memory_bytes;
+        self.queued_entries += proposal.cost.entries;
         self.bytes += CommandBatch::framed_bytes(&proposal.command);
         self.proposals.push_back(proposal);
         if let Some(delay) = &mut self.delay {
@@ -187,8 +214,8 @@ impl Queue {
     }
 
     /// Records that a batch of `commands` commands is no longer in flight, and releases its memory.
-    fn finish_batch(&mut self, commands: usize, memory_bytes: u64) {
-        self.reserved_memory_bytes -= memory_bytes;
+    fn finish_batch(&mut self, commands: usize, reserved: Reserved) {
+        self.release(reserved);
         self.batches_in_flight -= 1;
         self.commands_in_flight -= commands;
     }
@@ -217,7 +244,7 @@ impl Queue {
             self.proposals.drain(..).partition(|it| should_withdraw(&it.caller));
         self.proposals = kept.into();
         self.bytes = self.proposals.iter().map(|it| CommandBatch::framed_bytes(&it.command)).sum();
-        self.reserved_memory_bytes -= reserved_memory_bytes(&withdrawn);
+        self.release(Reserved::of(&withdrawn));
         withdrawn
     }
 }
@@ -255,6 +282,12 @@ impl ProposalBatcher {
         self.shared.queue.lock().reserved_memory_bytes
     }
 
+    /// Returns the sum of [`WriteCost::entries`] over all commands that were queued, and have since been
+    /// applied or have failed.
+    pub(crate) fn finished_entries(&self) -> u64 {
+        self.shared.queue.lock().finished_entries
+    }
+
     /// Queues `proposal` for a batch, or responds with `Overloaded`.
     pub(crate) fn propose(&self, mut proposal: Proposal) {
         let mut queue = self.shared.queue.lock();
@@ -262,13 +295,14 @@ impl ProposalBatcher {
             drop(queue);
             return self.shared.fail(&mut proposal.caller, ProposeError::NotLeader(None));
         }
-        if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max {
+        if queue.proposals.len() + queue.commands_in_flight >= self.proposals_max
+            || queue.is_overtaken(&proposal.cost)
+        {
             drop(queue);
             return self.shared.fail(&mut proposal.caller, ProposeError::Overloaded);
         }
         // If a batch could already start, the task has been notified or is about to check.
         let could_start = queue.can_start();
-        queue.reserved_memory_bytes += proposal.cost.memory_bytes;
         queue.push(proposal);
         let needs_timer = queue.proposals.len() == 1 && queue.start_at().is_some();
         if !could_start && queue.can_start() || needs_timer {
@@ -290,8 +324,8 @@ struct InFlightBatch {
     callers: Vec<Caller>,
     /// Number of commands that the queue counts for this batch, including withdrawn ones.
     commands: usize,
-    /// The memory that is reserved for those commands.
-    memory_bytes: u64,
+    /// The reservation of those commands.
+    reserved: Reserved,
     started: Instant,
     result: oneshot::Receiver<ClientWriteResult<TypeConfig>>,
 }
@@ -358,7 +392,7 @@ impl BatchTask {
 
     /// Passes `proposals` to openraft as one entry.
     async fn propose(&mut self, proposals: Vec<Proposal>) {
-        let (count, memory_bytes) = (proposals.len(), reserved_memory_bytes(&proposals));
+        let (count, reserved) = (proposals.len(), Reserved::of(&proposals));
         // A leader that has just started must first determine the cluster clock.
         let (clock_ms, now) = (self.clock.now_ms(), Instant::now());
         let (mut commands, mut callers) = (Vec::with_capacity(count), Vec::with_capacity(count));
@@ -374,20 +408,14 @@ impl BatchTask {
             }
         }
         let Some(clock_ms) = clock_ms.filter(|_| !commands.is_empty()) else {
-            return self.shared.queue.lock().finish_batch(count, memory_bytes);
+            return self.shared.queue.lock().finish_batch(count, reserved);
         };
         let batch =
             CommandBatch::stamped(&commands, decoded, clock_ms, self.capacity.data_bytes_max());
         drop(commands);
         let (sender, result) = oneshot::channel();
         let started = self.shared.queue.lock().pipeline.start(self.in_flight.len());
-        self.in_flight.push(InFlightBatch {
-            callers,
-            commands: count,
-            memory_bytes,
-            started,
-            result,
-        });
+        self.in_flight.push(InFlightBatch { callers, commands: count, reserved, started, result });
         let responder = Responder(Box::new(move |result| drop(sender.send(result))));
         // If the Raft core is down or its queue stays full, the responder is dropped, which
         // completes the batch. Waiting longer would delay the deadlines of other commands.
@@ -398,7 +426,7 @@ impl BatchTask {
     /// Responds to the callers of a completed batch. `result` is `None` if Raft has stopped.
     fn deliver(&mut self, mut batch: InFlightBatch, result: Option<ClientWriteResult<TypeConfig>>) {
         // Release the capacity first, because a caller may submit its next command immediately.
-        self.shared.queue.lock().finish_batch(batch.commands, batch.memory_bytes);
+        self.shared.queue.lock().finish_batch(batch.commands, batch.reserved);
         let error = match result {
             Some(Ok(written)) => {
                 assert_eq!(written.data.len(), batch.callers.len());
@@ -475,7 +503,6 @@ mod tests {
 
     use super::*;
     use crate::consensus::proposal::Recipient;
-    use crate::consensus::write_cost::WriteCost;
 
     fn push(queue: &mut Queue, count: usize, value_bytes: usize) {
         let command = Command::encode(&Op::put("k", vec![0; value_bytes]));
@@ -506,7 +533,7 @@ mod tests {
         assert_eq!(start(&mut queue), [3]);
         push(&mut queue, BATCH_COMMANDS_MAX + 1, 10);
         assert!(!queue.can_start());
-        queue.finish_batch(3, 0);
+        queue.finish_batch(3, Reserved::default());
         assert_eq!(start(&mut queue), [BATCH_COMMANDS_MAX]);
     }
 
@@ -514,7 +541,7 @@ mod tests {
     #[cfg(feature = "simulation")]
     fn complete(queue: &mut Queue, commands: usize, latency_ms: u64, sync_ms: u64) {
         let [latency, sync] = [latency_ms, sync_ms].map(Duration::from_millis);
-        queue.finish_batch(commands, 0);
+        queue.finish_batch(commands, Reserved::default());
         queue.record_success(Instant::now() - latency, commands, sync);
     }
 

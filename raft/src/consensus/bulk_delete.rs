@@ -4,6 +4,9 @@
 //! also takes more memory than before: about three times as much for a small row. Every member applies the
 //! command, so all would stall or run out at once.
 //!
+//! The leader counts the ranges in its own state, which lacks the writes that are ahead of the delete. The
+//! [batcher](crate::consensus::batcher) therefore refuses it if those could add too much, wherever they write.
+//!
 //! Named keys and the keys of a session have their own limits, so their deletion is never refused.
 
 use std::sync::Arc;
@@ -18,6 +21,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// Maximum number of rows and index entries that the ranges of one command delete. Each takes up to 2 µs.
 const ENTRIES_MAX: u64 = 300_000;
+/// The same, together with all that the command itself and the writes ahead of it add. The difference holds
+/// the largest transaction.
+const APPLIED_ENTRIES_MAX: u64 = 400_000;
 /// The memory that a delete may always take. It holds [`PREFIX_KEYS_MAX`] typical rows.
 const SPARE_BYTES_MIN: u64 = 64 << 20;
 /// A delete that needs more memory is *large*. Only one of those is in progress at a time.
@@ -26,6 +32,15 @@ pub(super) const SMALL_BYTES_MAX: u64 = SPARE_BYTES_MIN / 4;
 /// Held by a large delete from its admission until it has been applied.
 pub(super) type LargeDeleteLock = Arc<Mutex<()>>;
 pub(super) type LargeDeleteGuard = OwnedMutexGuard<()>;
+
+/// The size of a delete that is within the limits.
+#[derive(Debug)]
+pub(super) struct DeleteSize {
+    /// The memory that it needs.
+    pub(super) bytes: u64,
+    /// The number of rows and index entries that other writes may still add to its ranges.
+    pub(super) spare_entries: u64,
+}
 
 /// Returns the ranges of several keys that `op` may delete, in order and without their overlaps.
 pub(super) fn ranges(op: &Op) -> Vec<KeyRange> {
@@ -52,20 +67,16 @@ fn deleted_range(op: &TxnOp) -> Option<&KeyRange> {
     }
 }
 
-/// Returns the memory that deleting the [`ranges`] of `op` from `state` needs, in bytes. Fails if that is
+/// Returns the size of deleting the [`ranges`] of `op` from `state`. Fails if that needs
 /// more than `spare_bytes`, or if `op` may delete more than [`ENTRIES_MAX`] rows and index entries.
 pub(super) fn check(
     state: &State,
     op: &Op,
     ranges: &[KeyRange],
     spare_bytes: u64,
-) -> Result<u64, InvalidCommand> {
+) -> Result<DeleteSize, InvalidCommand> {
     let keys: u64 = ranges.iter().map(|range| state.count_client_keys(range)).sum();
     let is_large = keys > PREFIX_KEYS_MAX as u64;
-    if is_large && matches!(op, Op::DeletePrefix { .. }) {
-        // It deletes nothing, and has its own error.
-        return Ok(0);
-    }
     let spare_bytes = spare_bytes.max(SPARE_BYTES_MIN);
     let count_fitting = |entries_max: u64| {
         let (mut bytes, mut entries) = (0, 0);
@@ -75,20 +86,21 @@ pub(super) fn check(
             entries += 1 + record.terms().count() as u64;
             bytes <= spare_bytes && entries <= entries_max
         });
-        (fitting.count() as u64, bytes)
+        (fitting.count() as u64, bytes, entries)
     };
     let count = || match (count_fitting(ENTRIES_MAX), op) {
         // The ranges are those of all branches, and only one branch runs.
-        ((fitting, _), Op::Txn(txn))
+        ((fitting, ..), Op::Txn(txn))
             if fitting < keys && entries_bound(state, txn) <= ENTRIES_MAX =>
         {
             count_fitting(u64::MAX)
         }
         (counted, _) => counted,
     };
-    let (fitting, bytes) = if is_large { in_place(count) } else { count() };
+    let (fitting, bytes, entries) = if is_large { in_place(count) } else { count() };
     if fitting == keys {
-        return Ok(bytes);
+        let spare_entries = APPLIED_ENTRIES_MAX - entries.min(ENTRIES_MAX);
+        return Ok(DeleteSize { bytes, spare_entries });
     }
     let cause = match bytes > spare_bytes {
         true => format!("needs more than the {} MiB of memory that are free", spare_bytes >> 20),
@@ -174,8 +186,8 @@ mod tests {
         let (_, advice) = refusal.split_once("Delete at most ").unwrap();
         let fitting = advice.split(' ').next().unwrap().parse().unwrap();
         assert!((20_000..40_000).contains(&fitting), "{refusal}");
-        assert!(delete(fitting, 0).unwrap() <= SPARE_BYTES_MIN);
+        assert!(delete(fitting, 0).unwrap().bytes <= SPARE_BYTES_MIN);
         assert!(delete(fitting + 1, 0).is_err());
-        assert!(delete(40_000, 2 * SPARE_BYTES_MIN).unwrap() > SPARE_BYTES_MIN);
+        assert!(delete(40_000, 2 * SPARE_BYTES_MIN).unwrap().bytes > SPARE_BYTES_MIN);
     }
 }

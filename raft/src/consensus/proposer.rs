@@ -13,11 +13,13 @@ use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::jobs::Bookkeeping;
 use hearthdb_state::state::{memory, memory_growth};
+use hearthdb_state::types::id_codec::LogIdV1;
 use hearthdb_state::types::member::cluster_feature_level;
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use hearthdb_state::value_log::ValueDirectory;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
+use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tracing::Span;
@@ -25,7 +27,7 @@ use tracing::field::Empty;
 
 use crate::clock::cluster_clock::Clock;
 use crate::consensus::batcher::ProposalBatcher;
-use crate::consensus::bulk_delete::{self, LargeDeleteGuard, LargeDeleteLock};
+use crate::consensus::bulk_delete::{self, DeleteSize, LargeDeleteLock};
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::expiry_gate::ExpiryGate;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
@@ -201,9 +203,10 @@ impl Proposer {
             if self.state.memory_pressure().is_paused(&decoded.op) {
                 return Err(ProposeError::Overloaded);
             }
-            caller.large_delete = self.check_deletes(&decoded.op)?;
+            let queued_entries_max = self.check_deletes(&decoded.op, &mut caller)?;
             let change_bytes = write_cost::change_bytes(&decoded.op, &self.state);
-            Ok((decoded, WriteCost { memory_bytes, change_bytes }))
+            let entries = write_cost::added_entries(&decoded.op, &self.state.indexes());
+            Ok((decoded, WriteCost { memory_bytes, change_bytes, entries, queued_entries_max }))
         });
         match admitted {
             Ok((decoded, cost)) => {
@@ -273,6 +276,9 @@ impl Proposer {
     /// applied yet. Returns the memory to reserve for any other, in bytes. While a majority is short of
     /// memory, the store counts as full.
     ///
+    /// A full store accepts a value that moves into memory because it has become shorter. In a shortage, that
+    /// ends at the quota and its allowance: up to there, the members have at least as much memory to return.
+    ///
     /// Only the leader enforces this quota, because it differs between machines and versions.
     fn check_memory(&self, command: &DecodedCommand) -> Result<u64, ProposeError> {
         let op = &command.op;
@@ -287,6 +293,9 @@ impl Proposer {
         // Eviction lags behind the deletes.
         let excess = tombstones.saturating_sub(memory::history_allowance_bytes(memory_bytes_max));
         let is_short = self.capacity.is_majority_short(self.state.memory_pressure().is_short());
+        let allowance_bytes = memory::work_allowance_bytes(memory_bytes_max);
+        let movable =
+            memory_bytes_max.saturating_add(allowance_bytes).saturating_sub(used + reserved);
         let used = if is_short { used.max(memory_bytes_max) } else { used };
         let free = memory_bytes_max.saturating_sub(used + excess + reserved);
         if growth_max <= free {
@@ -300,13 +309,14 @@ impl Proposer {
             .map_or(memory_bytes_max, |kind| kind.quota(memory_bytes_max));
         let free = quota.saturating_sub(used + excess + reserved);
         let growth = memory_growth::growth_bytes(op, &view.indexes, Some(&view));
-        let fits = growth <= free || !is_short && memory_growth::charged_bytes(op, &view) <= free;
+        let may_move = !is_short || growth <= movable;
+        let fits = growth <= free || may_move && memory_growth::charged_bytes(op, &view) <= free;
         if fits { Ok(growth) } else { Err(ProposeError::MemoryFull { memory_bytes_max }) }
     }
 
-    /// Rejects a command that deletes more keys at once than the members have memory for. Returns a
-    /// guard if it is a large delete.
-    fn check_deletes(&self, op: &Op) -> Result<Option<LargeDeleteGuard>, ProposeError> {
+    /// Rejects a command that deletes more keys at once than the members have memory or time for.
+    /// Returns [`WriteCost::queued_entries_max`], and gives the `caller` of a large delete its guard.
+    fn check_deletes(&self, op: &Op, caller: &mut Caller) -> Result<Option<u64>, ProposeError> {
         let ranges = bulk_delete::ranges(op);
         if ranges.is_empty() {
             return Ok(None);
@@ -314,9 +324,19 @@ impl Proposer {
         let memory_bytes_max = self.capacity.memory_bytes_max();
         let (used, _) = self.state.memory_usage();
         let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
-        let bytes = bulk_delete::check(&*self.view()?, op, &ranges, spare_bytes)?;
+        // In this order, a batch that is applied meanwhile counts twice instead of not at all.
+        let finished_entries = self.batcher.finished_entries();
+        let view = self.view()?;
+        // A new leader does not know what the entries of its predecessor add.
+        let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
+        if view.last_applied.is_none_or(|id| LogIdV1::from(id).term < term) {
+            return Err(ProposeError::NotLeader(None));
+        }
+        let DeleteSize { bytes, spare_entries } =
+            bulk_delete::check(&view, op, &ranges, spare_bytes)?;
+        let queued_entries_max = Some(finished_entries + spare_entries);
         if bytes <= bulk_delete::SMALL_BYTES_MAX {
-            return Ok(None);
+            return Ok(queued_entries_max);
         }
         let guard = Arc::clone(&self.large_delete).try_lock_owned();
         let guard = guard.map_err(|_| ProposeError::Overloaded)?;
@@ -326,7 +346,8 @@ impl Proposer {
         if excess > bulk_delete::SMALL_BYTES_MAX && bytes + excess > spare_bytes {
             return Err(ProposeError::Overloaded);
         }
-        Ok(Some(guard))
+        caller.large_delete = Some(guard);
+        Ok(queued_entries_max)
     }
 
     /// Rejects a command for which there is no capacity:

@@ -1,8 +1,10 @@
 //! The leader's estimate of what applying a command costs, which its size does not show.
 
 use hearthdb_model::limits::VALUE_BYTES_MAX;
+use hearthdb_state::command::index::IndexStep;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{Op, TxnOp};
+use hearthdb_state::state::indexes::Indexes;
 
 use crate::consensus::state_machine::StateHandle;
 
@@ -19,6 +21,30 @@ pub(crate) struct WriteCost {
     pub(crate) memory_bytes: u64,
     /// Size of the changes, without the values that the command itself contains.
     pub(crate) change_bytes: usize,
+    /// The most rows and index entries that it adds.
+    pub(crate) entries: u64,
+    /// For a delete of ranges, the value that [`entries`](Self::entries), summed over all commands that
+    /// were ever queued, must not exceed. Beyond it, they may have added too much to its ranges.
+    pub(crate) queued_entries_max: Option<u64>,
+}
+
+/// Returns [`WriteCost::entries`]. Every key counts as new.
+pub(crate) fn added_entries(op: &Op, indexes: &Indexes) -> u64 {
+    let of_row = |key: &[u8]| 1 + indexes.maintained(key).count() as u64;
+    let of_op = |op: &TxnOp| match op {
+        TxnOp::Put { key, .. }
+        | TxnOp::PutKeepingExpiry { key, .. }
+        | TxnOp::Set { key, .. }
+        | TxnOp::Add { key, .. } => of_row(key),
+        _ => 0,
+    };
+    match op {
+        Op::Put { key, .. } | Op::Add { key, .. } => of_row(key),
+        Op::Txn(txn) => txn.all_ops().into_iter().map(of_op).sum(),
+        Op::Import { puts, .. } => puts.iter().map(|put| of_row(&put.key)).sum(),
+        Op::AdvanceIndex { step: IndexStep::Backfill(step), .. } => step.rows.len() as u64,
+        _ => 0,
+    }
 }
 
 /// Estimates [`WriteCost::change_bytes`]. Reads the state only if `op` removes a range or a session.

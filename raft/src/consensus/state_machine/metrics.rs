@@ -17,6 +17,7 @@ pub(crate) struct StateMetrics {
     pub(crate) checkpoint_written_unix_seconds: IntGauge,
     pub(crate) expired_keys: IntCounter,
     pub(crate) held_compactions: IntCounter,
+    pub(crate) memory_short: IntGauge,
     revision: IntGauge,
     keys: IntGauge,
     age_lists: IntGauge,
@@ -80,6 +81,11 @@ impl StateMetrics {
                 "hearth_store_memory_bytes",
                 "Estimated memory used by keys, small values, sessions and age lists, in bytes. \
                  Limited by storage.memory_bytes_max.",
+            )?,
+            memory_short: gauge(
+                registry,
+                "hearth_store_memory_short",
+                "1 while this node is short of memory, and may delay or refuse writes, 0 otherwise.",
             )?,
             cached_responses: gauge(
                 registry,

@@ -6,14 +6,15 @@
 //! Gaps that an evacuation has failed to close belong to other allocations, and no longer count.
 //!
 //! **Shortage.** A node is *short* if its state may take more than the quota and its allowance, and the
-//! process is near its memory limit. Neither suffices: the application's own memory is in the same
-//! process, and a machine may be much larger than the quota.
+//! process has begun to use the *reserve* below its memory limit. Neither suffices: the application's
+//! own memory is in the same process, and a machine may be much larger than the quota.
 //!
 //! | While | Then |
 //! |---|---|
 //! | a backup or another held view exists | no round runs, because the view would keep the old copies |
 //! | a majority of the voters is short | the leader refuses growth |
-//! | this node is short, and a round is due | it applies a step of writes per round. Beyond that, it aborts the held views and pauses writes. |
+//! | this node is short, and a round is due | it applies a step of writes per round. Beyond that, it pauses writes. |
+//! | the same, and a view is held | a pause would last as long as the view, so it applies writes until half of the reserve is used. It then aborts the views, and pauses. |
 //!
 //! In a pause, a follower applies no entry that allocates. A leader refuses such commands instead, so that
 //! no delete waits behind them.
@@ -31,8 +32,11 @@ use hearthdb_io::threads::blocking::in_place;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::defragmentation::{Census, Evacuation};
 use hearthdb_state::state::memory::work_allowance_bytes;
+use hearthdb_storage::held_views::HeldViews;
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 
+use crate::StoreOptions;
 use crate::consensus::state_machine::StateHandle;
 
 /// Interval between the checks for a shortage, and for a round that is due.
@@ -55,10 +59,35 @@ fn step_bytes(memory_bytes_max: u64, used_bytes: u64) -> u64 {
     (memory_bytes_max / 16).min(used_bytes / 2).max(STEP_BYTES_MIN)
 }
 
-/// Returns whether a process that takes `bytes` is near its limit.
-fn is_near_limit(bytes: u64, limit_bytes: u64) -> bool {
-    let reserve_bytes = (limit_bytes / 4).min(128 << 20).max(limit_bytes / 8);
-    bytes > limit_bytes - reserve_bytes
+/// The memory that the process has left.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Headroom {
+    /// At least the whole reserve.
+    Enough,
+    /// At least half of the reserve, which is more than the copies of a round need.
+    Low,
+    Critical,
+}
+
+impl Headroom {
+    /// Returns the headroom of a process that takes `bytes`.
+    fn of(bytes: u64, limit_bytes: u64) -> Self {
+        let reserve_bytes = (limit_bytes / 4).min(128 << 20).max(limit_bytes / 8);
+        match limit_bytes.checked_sub(bytes) {
+            Some(free_bytes) if free_bytes >= reserve_bytes => Self::Enough,
+            Some(free_bytes) if free_bytes >= reserve_bytes / 2 => Self::Low,
+            _ => Self::Critical,
+        }
+    }
+
+    /// Returns whether writes that have outrun the rounds must pause.
+    fn pauses_writes(self, views: &HeldViews) -> bool {
+        match self {
+            Self::Enough => false,
+            Self::Low => !views.is_any_held(),
+            Self::Critical => true,
+        }
+    }
 }
 
 /// [`State::memory_bytes`] and [`State::freed_bytes`].
@@ -123,16 +152,15 @@ pub(crate) struct Defragmenter {
     memory_bytes_max: u64,
     memory_limit_bytes: Option<u64>,
     gaps: Mutex<Gaps>,
+    /// 1 while this node is short.
+    short: IntGauge,
 }
 
 impl Defragmenter {
-    /// See [`StoreOptions`](crate::StoreOptions) for the limits.
-    pub(crate) fn new(
-        state: StateHandle,
-        memory_bytes_max: u64,
-        memory_limit_bytes: Option<u64>,
-    ) -> Arc<Self> {
-        Arc::new(Self { state, memory_bytes_max, memory_limit_bytes, gaps: Mutex::default() })
+    pub(crate) fn new(state: StateHandle, options: &StoreOptions, short: IntGauge) -> Arc<Self> {
+        let StoreOptions { memory_bytes_max, memory_limit_bytes, .. } = *options;
+        let gaps = Mutex::default();
+        Arc::new(Self { state, memory_bytes_max, memory_limit_bytes, gaps, short })
     }
 
     /// Runs for as long as the store is open.
@@ -184,32 +212,36 @@ impl Defragmenter {
         let returnable_bytes = gaps.returnable_bytes(usage);
         let excess_bytes =
             (usage.used_bytes + returnable_bytes).saturating_sub(self.memory_bytes_max);
-        let is_short =
-            excess_bytes > work_allowance_bytes(self.memory_bytes_max) && self.is_process_full();
+        let has_excess = excess_bytes > work_allowance_bytes(self.memory_bytes_max);
+        let headroom = if has_excess { self.headroom() } else { Headroom::Enough };
+        let is_short = headroom != Headroom::Enough;
         if !(is_short && is_due) {
             gaps.allocated_bytes = usage.allocated_bytes();
         }
-        let is_paused = usage.allocated_bytes().saturating_sub(gaps.allocated_bytes) > step_bytes;
+        let written_bytes = usage.allocated_bytes().saturating_sub(gaps.allocated_bytes);
         drop(gaps);
 
+        let views = self.state.held_views();
+        let is_paused = written_bytes > step_bytes && headroom.pauses_writes(views);
         let pressure = self.state.memory_pressure();
         pressure.set_writes_paused(is_paused);
+        self.short.set(is_short.into());
         match (pressure.set_short(is_short), is_short) {
             (false, true) => tracing::warn!(returnable_bytes, "this node is short of memory"),
             (true, false) => tracing::info!("this node is no longer short of memory"),
             _ => {}
         }
-        if is_paused && self.state.held_views().is_any_held() {
+        if is_paused && headroom == Headroom::Critical && views.is_any_held() {
             let reason = "aborted, because this node is short of memory, and must return that of \
                           deleted keys. Retry, use another node, or add memory";
-            in_place(|| self.state.held_views().abort_all(reason));
+            in_place(|| views.abort_all(reason));
         }
         is_due
     }
 
-    fn is_process_full(&self) -> bool {
-        let Some(limit_bytes) = self.memory_limit_bytes else { return false };
-        anonymous_memory_bytes().is_some_and(|bytes| is_near_limit(bytes, limit_bytes))
+    fn headroom(&self) -> Headroom {
+        let Some(limit_bytes) = self.memory_limit_bytes else { return Headroom::Enough };
+        anonymous_memory_bytes().map_or(Headroom::Enough, |bytes| Headroom::of(bytes, limit_bytes))
     }
 
     /// Makes some moves, and returns whether any are left.
@@ -298,10 +330,15 @@ mod tests {
     }
 
     #[test]
-    fn process_is_near_its_limit_within_a_reserve() {
-        for (limit_mib, mib) in [(256, 192), (512, 384), (1024, 896), (4096, 3584)] {
-            assert!(!is_near_limit(mib << 20, limit_mib << 20));
-            assert!(is_near_limit((mib + 1) << 20, limit_mib << 20));
+    fn backup_may_use_half_of_the_reserve() {
+        let views = HeldViews::default();
+        for (limit_mib, low_mib, critical_mib) in
+            [(256, 192, 224), (512, 384, 448), (1024, 896, 960), (4096, 3584, 3840)]
+        {
+            let pauses = |mib: u64| Headroom::of(mib << 20, limit_mib << 20).pauses_writes(&views);
+            assert!(!pauses(low_mib) && pauses(low_mib + 1));
+            let _backup = views.hold(State::default());
+            assert!(!pauses(critical_mib) && pauses(critical_mib + 1) && pauses(limit_mib + 1));
         }
     }
 }

@@ -11,6 +11,7 @@ use hearthdb_state::value_log::replicas::ReplicaCall;
 use hearthdb_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
 use hearthdb_storage::spare::SpareFiles;
 use parking_lot::Mutex;
+use prometheus::IntGauge;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::consensus::capacity::ClusterCapacity;
@@ -58,6 +59,7 @@ pub(super) struct TaskContext {
     /// A task sends a reason to stop the node.
     pub(super) failure: watch::Sender<Option<String>>,
     pub(super) caught_up: watch::Sender<bool>,
+    memory_short: IntGauge,
     /// Starts the next scrub early.
     scrub_request: Arc<Notify>,
 }
@@ -82,6 +84,7 @@ impl TaskContext {
             verify_metrics: metrics.verify.clone(),
             failure: watch::Sender::new(None),
             caught_up: watch::Sender::new(false),
+            memory_short: metrics.state.memory_short.clone(),
             scrub_request: Arc::default(),
         }
     }
@@ -122,10 +125,9 @@ impl RaftStore {
             capacity: Arc::clone(&context.capacity),
         };
         self.spawn(index_builder.run());
-        let StoreOptions { memory_bytes_max, memory_limit_bytes, .. } = self.options;
-        self.spawn(
-            Defragmenter::new(self.state.clone(), memory_bytes_max, memory_limit_bytes).run(),
-        );
+        let defragmenter =
+            Defragmenter::new(self.state.clone(), &self.options, context.memory_short.clone());
+        self.spawn(defragmenter.run());
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {

@@ -47,7 +47,7 @@ impl Conflict {
 
 impl Indexes {
     /// Returns the indexes that a write of `key` maintains.
-    pub(crate) fn maintained(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Index>> {
+    pub fn maintained(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Index>> {
         let is_active =
             |index: &Index| matches!(index.phase, Phase::Building { .. } | Phase::Ready);
         self.covering(key).filter(move |index| is_active(index) && is_row(key))
