@@ -34,6 +34,8 @@ mod full_disk;
 mod hash_check;
 mod history;
 mod injection;
+#[cfg(target_os = "linux")]
+mod interrupted_repair;
 mod leadership;
 #[path = "../../../../raft/testing/list_append.rs"]
 mod list_append;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::seccomp::{self, Request};
 
@@ -129,6 +130,8 @@ struct State {
     is_active: bool,
     counts: BTreeMap<Signature, u32>,
     injected_at: Option<Instant>,
+    /// A process that is stopped before the call fails.
+    victim: Option<Pid>,
 }
 
 impl Injector {
@@ -140,6 +143,7 @@ impl Injector {
             is_active: false,
             counts: BTreeMap::new(),
             injected_at: None,
+            victim: None,
         })))
     }
 
@@ -153,6 +157,11 @@ impl Injector {
     /// Starts or stops counting and failing calls.
     pub(super) fn set_active(&self, is_active: bool) {
         self.state().is_active = is_active;
+    }
+
+    /// Selects a process that gets SIGSTOP while the failing call waits. Clear it before it is reaped.
+    pub(super) fn set_victim(&self, victim: Option<Pid>) {
+        self.state().victim = victim;
     }
 
     /// Returns whether a call has been failed.
@@ -212,6 +221,8 @@ impl State {
         let fault = self.fault.as_ref()?;
         if call == fault.call {
             self.injected_at = Some(Instant::now());
+            // This fails only if the process has ended, which the run reports.
+            _ = self.victim.take().map(|pid| kill_process(pid, Signal::STOP));
         } else if !self.is_failing() || !fault.affects(&call) {
             return None;
         }

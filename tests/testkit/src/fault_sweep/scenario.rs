@@ -350,6 +350,8 @@ async fn repair_history(run: &mut Run) -> Result<usize> {
 
     let (data_dir, injector) = (run.cluster.node(target).data_dir.clone(), run.injector.clone());
     damage_values(&data_dir, DAMAGED_KEY)?;
+    // The kill alone would come several steps later.
+    injector.set_victim(Some(run.cluster.node(second).process()?.pid()));
     injector.set_active(true);
     let is_repaired = async |client: &Client| {
         ensure!(find_in_values(&data_dir, DAMAGED_KEY)?.is_some(), "the change is damaged");
@@ -360,7 +362,9 @@ async fn repair_history(run: &mut Run) -> Result<usize> {
         true => Ok(()),
         false => is_repaired(client).await,
     };
-    run.retry(target, "the call has failed", has_failed).await?;
+    let failed = run.retry(target, "the call has failed", has_failed).await;
+    injector.set_victim(None);
+    failed?;
     run.cluster.kill(second)?;
     run.put("without-second/", 1, LARGE_BYTES).await?;
     run.retry(target, "the history is repaired", is_repaired).await?;

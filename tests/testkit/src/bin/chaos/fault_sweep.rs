@@ -32,7 +32,7 @@ pub struct Arguments {
     /// Run only the cases whose description contains this text.
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     only: String,
-    /// Maximum number of cases, chosen at random [default: all].
+    /// Maximum number of cases, chosen at random and evenly from each kind of call [default: all].
     #[arg(long, value_name = "N")]
     cases_max: Option<usize>,
     /// Number of concurrent cases. A case mostly waits for the node's timers.
@@ -65,7 +65,16 @@ pub async fn run(arguments: Arguments) -> Result<()> {
     }
     // This also mixes the stages that need CPU time with those that wait.
     cases.shuffle(&mut seed::rng(0));
-    cases.truncate(arguments.cases_max.unwrap_or(usize::MAX));
+    if let Some(cases_max) = arguments.cases_max {
+        // A call that is repeated often must not crowd out one that is made once.
+        let mut counts = BTreeMap::<_, usize>::new();
+        cases.sort_by_cached_key(|case| {
+            let count = counts.entry((case.stage, case.fault.call.signature.clone())).or_default();
+            *count += 1;
+            *count
+        });
+        cases.truncate(cases_max);
+    }
     println!("running {} of {} cases", cases.len(), sweep.cases().len());
 
     let mut counts = BTreeMap::<Stage, [usize; 4]>::new();
