@@ -111,8 +111,8 @@ pub mod request {
     #[cfg(feature = "search")]
     pub use hearthdb_search::Find;
     pub use hearthdb_store::{
-        Add, ByName, ByValue, Delete, Enqueue, Get, Insert, List, Put, Selection, TransactionPut,
-        Watch,
+        Add, Among, ByName, ByValue, Delete, Enqueue, Get, Insert, List, Put, Selection,
+        TransactionPut, Watch,
     };
 }
 

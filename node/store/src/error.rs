@@ -163,7 +163,8 @@ impl Error {
     }
 
     /// Returns the number of rows that [`List::for_each`](crate::List::for_each) or
-    /// [`List::delete`](crate::List::delete) had committed when a page failed. That page may have
+    /// [`List::delete`](crate::List::delete) had committed, in all attempts of its job, when a
+    /// transaction failed. That transaction may have
     /// been applied too if the code is [`Code::OutcomeUnknown`].
     pub fn rows_done(&self) -> Option<u64> {
         self.0.rows_done
@@ -268,7 +269,7 @@ impl fmt::Display for Error {
             .filter(|cause| cause != self.full_detail())
             .try_for_each(|cause| write!(f, " ({cause})"))?;
         match self.0.rows_done {
-            Some(rows) => write!(f, " (after {rows} committed rows; a second call starts over)"),
+            Some(rows) => write!(f, " (after {rows} committed rows)"),
             None => Ok(()),
         }
     }

@@ -40,6 +40,7 @@ use std::sync::Arc;
 pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
 pub use blob::Blob;
+pub use bulk::Among;
 pub use error::{Error, Result};
 pub use event::Event;
 pub use hearthdb_api::columns::ColumnType;
@@ -105,12 +106,16 @@ pub use write::{Add, Delete, Insert, Put};
 /// request timeout can it fail although it was applied: see [`Error::outcome`]. A write that is
 /// dropped before it completes may also be applied.
 #[derive(Clone)]
-pub struct Store(Arc<dyn backend::Backend>);
+pub struct Store(
+    Arc<dyn backend::Backend>,
+    /// Set if it is the store of a job.
+    Option<Arc<queue::JobAttempt>>,
+);
 
 impl Store {
     #[doc(hidden)]
     pub fn new(backend: Arc<dyn backend::Backend>) -> Self {
-        Self(backend)
+        Self(backend, None)
     }
 
     /// Returns this store with reads that always ask the leader first.
@@ -121,7 +126,7 @@ impl Store {
     /// round trip.
     #[must_use = "this store is unchanged"]
     pub fn current(&self) -> Self {
-        Self(Arc::clone(&self.0).current())
+        Self(Arc::clone(&self.0).current(), self.1.clone())
     }
 }
 

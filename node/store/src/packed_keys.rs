@@ -3,13 +3,15 @@
 //! As strings, the keys of a whole table would take about half as much memory as the table. Here each is
 //! stored as its difference from the previous one, which is a few bytes for consecutive IDs.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::Result;
 use crate::backend::{ListMemory, UNRESERVED_BYTES_MAX};
 
 /// Ends a key. It does not occur in UTF-8.
 const TERMINATOR: u8 = 0xff;
+/// The size of the keys that are unpacked and sorted at once.
+const RUN_BYTES: usize = 512 * 1024;
 const TOO_LARGE_REMEDY: &str = "Change a part of it at a time, with `range` or `limit`";
 
 /// A queue of keys.
@@ -67,6 +69,54 @@ impl PackedKeys {
         Some(String::from_utf8_lossy(&self.last_popped).into_owned())
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.blocks.is_empty()
+    }
+
+    pub(crate) fn last_pushed(&self) -> &str {
+        &self.last_pushed
+    }
+
+    /// Sorts the keys that `keep` accepts, and keeps the first `limit`. They must be distinct. This is a merge
+    /// sort of packed runs, so it needs little more memory than the queue.
+    pub(crate) async fn sort(
+        &mut self,
+        is_reverse: bool,
+        keep: impl Fn(&str) -> bool,
+        limit: usize,
+    ) {
+        let mut runs = Vec::new();
+        while !self.is_empty() {
+            let mut keys = Vec::new();
+            let mut bytes = 0;
+            while bytes < RUN_BYTES
+                && let Some(key) = self.pop()
+            {
+                bytes += key.len();
+                keys.extend(keep(&key).then_some(key));
+            }
+            keys.sort_unstable();
+            if is_reverse {
+                keys.reverse();
+            }
+            let mut run = Self::new(None);
+            keys.into_iter().for_each(|key| run.push(key));
+            runs.push(run);
+            tokio::task::yield_now().await;
+        }
+        let mut heads = BTreeMap::new();
+        for mut run in runs {
+            heads.extend(run.pop().map(|key| (key, run)));
+        }
+        for _ in 0..limit {
+            let head = if is_reverse { heads.pop_last() } else { heads.pop_first() };
+            let Some((key, mut run)) = head else { break };
+            self.push(key);
+            heads.extend(run.pop().map(|key| (key, run)));
+            tokio::task::consume_budget().await;
+        }
+    }
+
     /// Fits the reservation to the keys. It waits or fails only if they have grown.
     pub(crate) async fn reserve(&mut self) -> Result<()> {
         match &mut self.memory {
@@ -89,4 +139,21 @@ fn keys_return_in_order_and_consecutive_ids_take_a_few_bytes() {
     assert!(packed.bytes < 6 * keys.len(), "{}", packed.bytes);
     assert!(std::iter::from_fn(|| packed.pop()).eq(keys));
     assert_eq!(packed.bytes, 0);
+}
+
+#[cfg(test)]
+#[tokio::test]
+async fn a_sort_merges_its_runs() {
+    let key = |id: u64| format!("messages/{id:020}");
+    for is_reverse in [false, true] {
+        let mut packed = PackedKeys::new(None);
+        (0..50_000).for_each(|id| packed.push(key(id * 7919 % 50_000)));
+        packed.sort(is_reverse, |key| !key.ends_with('7'), 40_000).await;
+        let mut expected = Vec::from_iter((0..50_000).filter(|id| id % 10 != 7).map(key));
+        if is_reverse {
+            expected.reverse();
+        }
+        assert_eq!(packed.last_pushed(), expected[39_999]);
+        assert!(std::iter::from_fn(|| packed.pop()).eq(expected.into_iter().take(40_000)));
+    }
 }

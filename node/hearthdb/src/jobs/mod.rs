@@ -40,6 +40,7 @@ mod tenure;
 pub(crate) mod watchdog;
 pub(crate) mod worker;
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +59,7 @@ use crate::config::options::NodeOptions;
 use crate::jobs::schedule::{ScheduleDeclaration, ScheduleRunner};
 use crate::jobs::singleton::Singleton;
 use crate::jobs::worker::Worker;
+use crate::schema::release::EXECUTABLE_HASH;
 
 /// Maximum time for which an interrupted queue or singleton waits for a spare voter.
 const SPARE_WAIT_MS_MAX: u64 = 30_000;
@@ -79,6 +81,8 @@ pub(crate) struct Jobs {
     singletons: Vec<Singleton>,
     workers: Vec<Worker>,
     schedules: Vec<ScheduleRunner>,
+    /// A hash of the executable and the version.
+    build: u64,
 }
 
 impl Jobs {
@@ -106,13 +110,17 @@ impl Jobs {
             singletons.clear();
             workers.clear();
         }
-        Ok(Self { singletons, workers, schedules })
+        let version = options.store.application.as_ref().map(|application| &application.version);
+        let executable = (!workers.is_empty()).then(|| *EXECUTABLE_HASH);
+        let build = BuildHasherDefault::<DefaultHasher>::new().hash_one((executable, version));
+        Ok(Self { singletons, workers, schedules, build })
     }
 
     /// Spawns the tasks of the jobs, which end when the node stops.
     pub(crate) fn spawn(self, host: &JobHost) -> Vec<JoinHandle<()>> {
         let mut tasks = vec![tokio::spawn(schedule::cursor::supervise(host.clone()))];
-        tasks.extend(self.workers.into_iter().map(|job| tokio::spawn(job.run(host.clone()))));
+        let run_worker = |worker: Worker| tokio::spawn(worker.run(host.clone(), self.build));
+        tasks.extend(self.workers.into_iter().map(run_worker));
         tasks.extend(self.schedules.into_iter().map(|job| tokio::spawn(job.run(host.clone()))));
         tasks.extend(self.singletons.into_iter().map(|job| tokio::spawn(job.run(host.clone()))));
         tasks

@@ -138,6 +138,25 @@ async fn jobs_start_and_finish_on_a_full_store() {
     }
 }
 
+#[tokio::test]
+async fn a_job_deletes_a_list_on_a_low_disk() {
+    async fn purge(job: Job, _: bool) -> Result<()> {
+        job.store().list(EVENTS).delete().await.map(drop)
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let (node, _) = start_in(directory.path(), empty_app(), &[]).await;
+    put_events(&node.store(), 0, 50).await.unwrap();
+    write(&node.store(), |tx| drop(tx.enqueue(WORK, &true))).await.unwrap();
+    node.shutdown().await.unwrap();
+
+    let app = empty_app().worker(WORK, 1, purge);
+    let (node, api) =
+        start_in(directory.path(), app, &["--storage-disk-free-min=1000000GiB"]).await;
+    wait_for_failed_jobs(&api, 0).await;
+    assert_eq!(node.store().list(EVENTS).count().await.unwrap(), 0);
+    node.shutdown().await.unwrap();
+}
+
 /// Smaller batches have smaller values, which fill the last bytes.
 async fn put_events(store: &Store, first: u64, rows: u64) -> Result<()> {
     let value = "x".repeat(rows.try_into().unwrap());

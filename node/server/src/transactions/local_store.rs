@@ -1,5 +1,6 @@
 //! The backend of an application's [`Store`]: calls of the request layer, without HTTP.
 
+use std::any::Any;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -225,6 +226,17 @@ impl LocalStore {
             count.fetch_sub(writes, Ordering::Relaxed);
         }
         result
+    }
+
+    /// Returns whether `store` acts as the application, on the same node as `own`.
+    pub fn is_application_store_beside(own: &Store, store: &Store) -> bool {
+        fn local(store: &Store) -> Option<&LocalStore> {
+            let backend: &dyn Any = &**store.backend().ok()?;
+            backend.downcast_ref()
+        }
+        local(own).zip(local(store)).is_some_and(|(own, store)| {
+            Arc::ptr_eq(&own.scheduler, &store.scheduler) && store.authorization.is_application()
+        })
     }
 
     /// Returns the client of one call.

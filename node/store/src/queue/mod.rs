@@ -13,6 +13,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::Result;
+pub use crate::bulk::job::{JobAttempt, JobOptions};
 use crate::value::encode;
 
 /// The backoff stops doubling here.

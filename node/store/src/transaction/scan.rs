@@ -63,20 +63,22 @@ impl Transaction {
         self.scan_table(self.overlay(&request.remaining_range())?, request, limit).await
     }
 
-    /// Returns up to `limit` keys, which do not count for the limit of 64 MiB. It records no read, so the
-    /// transaction must be read-only, and its snapshot current.
+    /// Returns up to `limit` keys, which do not count for the limit of 64 MiB, and the lowest and highest of
+    /// their positions. It records no read, so the transaction must be read-only, and its snapshot current.
     pub(crate) async fn scan_keys(
         &self,
         mut request: PageRequest,
         mut limit: usize,
-    ) -> Result<PackedKeys> {
+    ) -> Result<(PackedKeys, Option<[String; 2]>)> {
         let index = request.range.definition()?;
         let mut keys = PackedKeys::new(self.snapshot.list_memory());
+        let mut first = None;
         while limit > 0 {
             request.limit = page_limit(limit);
             let page = self.snapshot.unrecorded_page(request.clone()).await?;
             request.offset = 0;
-            request.after = page.entries.last().map(|entry| entry.name.clone());
+            first = first.or_else(|| page.entries.first().map(|entry| entry.name.clone()));
+            request.after = page.entries.last().map(|entry| entry.name.clone()).or(request.after);
             limit -= page.entries.len();
             for entry in page.entries {
                 keys.push(match &index {
@@ -89,7 +91,11 @@ impl Transaction {
                 break;
             }
         }
-        Ok(keys)
+        let ends = first.zip(request.after).map(|(first, last)| match request.is_reverse {
+            true => [last, first],
+            false => [first, last],
+        });
+        Ok((keys, ends))
     }
 
     /// `overlay` is that of the request's remaining range.

@@ -13,11 +13,12 @@ use axum::BoxError;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::status::application_health::Progress;
 use hearthdb_server::status::jobs::state_range;
+use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::watch::watcher::WatchOutcome;
-use hearthdb_store::queue::QueueOptions;
 use hearthdb_store::queue::layout::{JobLocation, JobRow, JobState, QueueKeys, RELEASED_DUE_MS};
+use hearthdb_store::queue::{JobAttempt, JobOptions, QueueOptions};
 use hearthdb_store::{Code, Error, Id, Result, Store};
 use prometheus::IntCounterVec;
 use tokio::sync::watch;
@@ -62,6 +63,8 @@ impl Attempt {
 /// Dropping the dispatcher cancels its handlers.
 pub(super) struct Dispatcher {
     worker: Worker,
+    /// See [`JobOptions::build`].
+    build: u64,
     attempts: IntCounterVec,
     drain_timeout: Duration,
     raft: Arc<RaftStore>,
@@ -88,6 +91,7 @@ pub(super) struct Dispatcher {
 impl Dispatcher {
     pub(super) fn new(
         worker: Worker,
+        build: u64,
         host: &JobHost,
         tenure: &Tenure,
         store: Store,
@@ -95,6 +99,7 @@ impl Dispatcher {
     ) -> Self {
         Self {
             worker,
+            build,
             attempts: host.node.hosted.jobs.attempts.clone(),
             drain_timeout: drain_timeout(host),
             raft: Arc::clone(&host.raft),
@@ -290,16 +295,24 @@ impl Dispatcher {
     fn start(&mut self, location: JobLocation, row: JobRow, turn: Option<&Turn>) {
         let turn = turn.filter(|_| location.state == JobState::Interrupted).cloned();
         let id = location.id;
+        let options = JobOptions {
+            store: self.store.clone(),
+            queue: self.worker.queue,
+            id,
+            build: self.build,
+            is_application_store: LocalStore::is_application_store_beside,
+        };
+        let changes = JobAttempt::new(options, &row);
         let JobRow { attempts: attempt, scheduled_at_ms, payload, .. } = row;
         let QueueOptions { name: queue, timeout: time_max, .. } = self.worker.queue;
-        let job = Job { store: self.store.clone(), queue, id, attempt, scheduled_at_ms };
+        let job = Job { changes: Arc::clone(&changes), queue, id, attempt, scheduled_at_ms };
         let handler = Arc::clone(&self.worker.handler);
         let run = async move {
             // This is retried too, because a later version of the application may decode it.
             let work = handler(job, payload.get())
                 .map_err(|error| format!("cannot decode the payload: {error}"))?;
             drop(payload);
-            match timeout(time_max, work).await {
+            match timeout(time_max, changes.run(work)).await {
                 Ok(result) => result.map_err(|error| describe(&error)),
                 Err(_) => Err(format!("the attempt exceeded the queue's timeout of {time_max:?}")),
             }

@@ -1,14 +1,16 @@
 //! The handle that a handler has to its job.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use hearthdb_store::queue::JobAttempt;
 use hearthdb_store::queue::layout::{JobLocation, JobRow, QueueKeys};
 use hearthdb_store::{Code, Error, Id, Result, Store, Transaction};
 
 /// One attempt of a job, which the handler of [`App::worker`](crate::App::worker) receives.
 #[derive(Debug)]
 pub struct Job {
-    pub(super) store: Store,
+    pub(super) changes: Arc<JobAttempt>,
     pub(super) queue: &'static str,
     pub(super) id: Id,
     pub(super) attempt: u32,
@@ -34,11 +36,12 @@ impl Job {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.scheduled_at_ms?))
     }
 
-    /// Returns a store that acts as the application. Its writes stay if the attempt fails, so the next
-    /// one repeats them. They fail with [`Code::LockLost`] once this node's session has ended, as in a
-    /// partition.
+    /// Returns a store that acts as the application. Its writes stay if the attempt fails. The next one
+    /// continues each [`for_each`](crate::request::List::for_each) and
+    /// [`delete`](crate::request::List::delete), also one in a spawned task, and repeats the other writes. They
+    /// fail with [`Code::LockLost`] once this node's session has ended, as in a partition.
     pub fn store(&self) -> Store {
-        self.store.clone()
+        self.changes.store()
     }
 
     /// Like [`Store::transact`], and completes the job in the same commit. Of all the attempts of a
@@ -54,12 +57,13 @@ impl Job {
         F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
         E: From<Error>,
     {
-        let Self { store, queue, id, attempt, .. } = self;
+        let Self { changes, queue, id, attempt, .. } = self;
+        let store = changes.store();
         let transaction = store.transact(async move |tx| {
             take_claim(tx, QueueKeys(queue), id, attempt).await?;
             body(tx).await
         });
-        transaction.await
+        transaction.await.inspect(|_| changes.succeed())
     }
 }
 

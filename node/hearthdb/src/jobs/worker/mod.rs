@@ -90,7 +90,7 @@ impl Worker {
     }
 
     /// Competes for the queue and runs its jobs, until the node stops and they have ended.
-    pub(super) async fn run(self, host: JobHost) {
+    pub(super) async fn run(self, host: JobHost, build: u64) {
         // A rate would otherwise miss the first increment.
         for outcome in batch::Outcome::ALL {
             host.node.hosted.jobs.attempts.with_label_values(&[self.queue.name, outcome.label()]);
@@ -99,12 +99,12 @@ impl Worker {
         let mut tenures = JoinSet::new();
         while let Some(tenure) = Tenure::acquire(&host, &self.lock()).await {
             while tenures.try_join_next().is_some() {}
-            tenures.spawn(self.clone().serve(host.clone(), tenure));
+            tenures.spawn(self.clone().serve(host.clone(), tenure, build));
         }
         while tenures.join_next().await.is_some() {}
     }
 
-    async fn serve(self, host: JobHost, tenure: Tenure) {
+    async fn serve(self, host: JobHost, tenure: Tenure, build: u64) {
         let shutdown_deadline = async {
             host.stop.wait().await;
             // The other half of the reserve is for closing the session.
@@ -117,7 +117,7 @@ impl Worker {
             biased;
             loss = tenure.session.lost() => Err(loss),
             () = shutdown_deadline => Err(anyhow!("some results were not recorded in time")),
-            ended = self.dispatch(&host, &tenure) => ended,
+            ended = self.dispatch(&host, &tenure, build) => ended,
         };
         if let Err(error) = ended {
             tracing::warn!(job = self.lock(), "this node stopped running the job: {error:#}");
@@ -140,7 +140,7 @@ impl Worker {
     }
 
     /// Runs a dispatcher, until it has handed the queue over and its jobs have ended.
-    async fn dispatch(&self, host: &JobHost, tenure: &Tenure) -> anyhow::Result<()> {
+    async fn dispatch(&self, host: &JobHost, tenure: &Tenure, build: u64) -> anyhow::Result<()> {
         let session = &tenure.session;
         tenure.record_start().await?;
         let fence = session.try_lock(&self.keys().worker_lock(session.id), &host.node.name).await?;
@@ -148,7 +148,7 @@ impl Worker {
         tracing::info!(job = self.lock(), "the job runs on this node");
         let (hand_over, handed_over) = watch::channel(false);
         let (offer, turn) = watch::channel(None);
-        let dispatcher = Dispatcher::new(self.clone(), host, tenure, store, turn);
+        let dispatcher = Dispatcher::new(self.clone(), build, host, tenure, store, turn);
         let run =
             watchdog::run_on_application_runtime(&host.node.hosted, dispatcher.run(handed_over));
         tokio::select! {

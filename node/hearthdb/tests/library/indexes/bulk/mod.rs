@@ -1,13 +1,20 @@
 //! `List::for_each` and `List::delete`.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+mod jobs;
 
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
 use futures_util::future::join_all;
-use hearth::{App, Code, Error, Index, Job, Outcome, Queue, Result, Store, Table};
+use hearth::{
+    App, Code, Error, Event, Index, Job, Key, Outcome, Queue, Result, Store, Table, Transaction,
+};
 use serde::{Deserialize, Serialize};
 
 use super::{BY_BUYER, BY_CODE, TICKETS, app, bought, coded, fill, on_both};
-use crate::backends::write;
+use crate::backends::{assert_fails, remote, write};
 use crate::{empty_app, start, wait_until};
 
 const COPIES: Table<String, (u64, u64)> = Table::new("copies/");
@@ -45,7 +52,6 @@ async fn only_the_rows_that_were_and_stay_in_the_range_are_visited() {
         let visited = store.list(BY_BUYER.within("ann")).for_each(async |tx, id, ticket| {
             ticket.seat += 1;
             if id == 0 {
-                // In this page, and in a later one.
                 for id in [1, 100] {
                     tx.put(TICKETS.key(id), &bought("bob", 0));
                     tx.delete(TICKETS.key(id + 1));
@@ -88,25 +94,212 @@ async fn pages_shrink_to_fit_and_rewrite_no_unchanged_row() -> Result<()> {
     Ok(())
 }
 
+#[derive(Serialize, Deserialize)]
+struct Article {
+    is_read: bool,
+    reads: u64,
+    text: String,
+}
+
+const ARTICLES: Table<Article, u64> = Table::new("articles/");
+const BY_READ: Index<Article, u64, bool> = ARTICLES.index(&["is_read"]);
+const TOTAL: Key<i64> = Key::new("total");
+const MAIL: Queue<u64> = Queue::new("mail");
+
+/// Runs a test on 100 articles that do not fit in one transaction, in a node and through the remote client.
+async fn on_large_articles(test: impl AsyncFn(&Store) -> Result<()>) {
+    let cluster = start(1, || empty_app().index(BY_READ), &[]).await;
+    let article = Article { is_read: false, reads: 0, text: "a".repeat(45_000) };
+    for store in [cluster.store(0), remote(&cluster, 0)] {
+        for ids in [0..50, 50..100] {
+            let put_all = |tx: &Transaction| {
+                ids.clone().for_each(|id| _ = tx.put(ARTICLES.key(id), &article));
+                tx.delete(TOTAL);
+            };
+            write(&store, put_all).await.unwrap();
+        }
+        test(&store).await.unwrap();
+    }
+}
+
 #[tokio::test]
-async fn an_error_says_how_far_it_got() {
+async fn a_change_that_fits_is_atomic() {
     on_both(async |store| {
-        fill(store, 120).await?;
-        for (failing, rows_done, outcome) in
-            [(3, 0, Outcome::NotApplied), (110, 100, Outcome::Unknown)]
-        {
+        fill(store, 600).await?;
+        // The application's own errors do not make a change large, whatever their codes.
+        for code in [Code::NotFound, Code::Overloaded, Code::BodyTooLarge] {
             let visited = store.list(TICKETS).for_each(async |_tx, id, ticket| {
                 *ticket = bought("ann", 0);
-                if id == failing { Err(Error::not_found()) } else { Ok(()) }
+                if id == 590 { Err(Error::new(code, "no")) } else { Ok(()) }
             });
             let error = visited.await.unwrap_err();
-            assert_eq!((error.code(), error.outcome()), (Code::NotFound, outcome));
-            assert!(
-                error.to_string().contains(&format!("after {rows_done} committed rows")),
-                "{error}"
-            );
-            assert_eq!(store.list(BY_BUYER).count().await?, rows_done);
+            assert_eq!((error.code(), error.outcome()), (code, Outcome::NotApplied));
+            assert_eq!(store.list(BY_BUYER).count().await?, 0);
         }
+        let visited = store.list(TICKETS).for_each(async |_tx, _id, ticket| {
+            ticket.seat += 1;
+            Ok(())
+        });
+        assert_eq!(visited.await?, 600);
+        let tickets = store.list(TICKETS).await?;
+        assert!(tickets.iter().all(|it| (it.value.seat, it.revision) == (1, tickets[0].revision)));
+
+        let mut deletes = store.watch(TICKETS).await?;
+        assert_eq!(store.list(TICKETS).delete().await?, 600);
+        let mut revisions = BTreeSet::new();
+        for _ in 0..600 {
+            let Some(Event::Delete { revision, .. }) = deletes.try_next().await? else { panic!() };
+            revisions.insert(revision);
+        }
+        assert_eq!(revisions.len(), 1);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn inserts_and_a_busy_row_do_not_starve_an_atomic_change() -> Result<()> {
+    let cluster = start(1, records_app, &[]).await;
+    let store = cluster.store(0);
+    fill_records(&store, 200).await?;
+    let is_done = AtomicBool::new(false);
+    let write_until_done = async {
+        let mut updates = 0;
+        while !is_done.load(Ordering::Relaxed) {
+            updates += 1;
+            let transaction = store.transact(async |tx| -> Result<()> {
+                let record = tx.get(RECORDS.key(0)).await?.unwrap();
+                tx.put(RECORDS.key(0), &Record { updates, ..record });
+                tx.insert(RECORDS.key(1000 + updates), &Record { account: 1, value: 0, updates });
+                Ok(())
+            });
+            transaction.await?;
+        }
+        Ok::<_, Error>(updates)
+    };
+    let change = async {
+        let visited = tokio::spawn(add(store.clone(), 1)).await.unwrap();
+        is_done.store(true, Ordering::Relaxed);
+        visited
+    };
+    let (updates, visited) = tokio::join!(write_until_done, change);
+    assert!(visited? >= 200);
+    let records = store.list(RECORDS).limit(200).await?;
+    assert!(records.iter().all(|record| record.value.value == record.name + 1));
+    assert_eq!(records[0].value.updates, updates?);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_large_change_that_is_not_safe_to_repeat_changes_nothing() {
+    on_large_articles(async |store| {
+        let before = store.list(ARTICLES).await?;
+        for (case, effect) in [
+            (0, r#"change "articles/00000000000000000000" again"#),
+            (1, r#"change "total" again"#),
+            (2, "enqueue or cancel a job again"),
+            (3, r#"change "copies/"#),
+            (4, r#"change "articles/00000000000000000000" again"#),
+            (5, "fail at"),
+        ] {
+            let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+                match case {
+                    0 => article.reads += 1,
+                    1 => tx.add(TOTAL, 1),
+                    2 => _ = tx.enqueue(MAIL, &id),
+                    3 => _ = tx.insert(COPIES.key((id, u64::from(article.is_read))), "new"),
+                    4 => {
+                        article.reads += 1;
+                        tx.insert(COPIES.key((id, 0)), "receipt");
+                    }
+                    _ if article.is_read => return Err(Error::not_found()),
+                    _ => {}
+                }
+                article.is_read = true;
+                Ok(())
+            });
+            let error = visited.await.unwrap_err();
+            assert!(error.to_string().contains("job.store().list("), "{error}");
+            assert_fails(Err::<(), _>(error), Code::InvalidBody, effect);
+        }
+        let after = store.list(ARTICLES).await?;
+        assert!(before.iter().map(|it| it.revision).eq(after.iter().map(|it| it.revision)));
+        assert!(store.get(TOTAL).await?.is_none());
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_large_change_may_have_any_effect_on_rows_that_leave_the_list() {
+    on_large_articles(async |store| {
+        let clock = AtomicU64::new(1);
+        let visited = store.list(BY_READ.equal(false)).for_each(async |tx, _id, article| {
+            article.is_read = true;
+            article.reads = clock.fetch_add(1, Ordering::Relaxed);
+            tx.add(TOTAL, 1);
+            Ok(())
+        });
+        assert_eq!(visited.await?, 100);
+        assert_eq!(store.get(TOTAL).await?.unwrap().value, 100);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_large_change_commits_only_the_first_run_of_its_check() {
+    on_large_articles(async |store| {
+        store.put(COPIES.key((7, 9)), "outdated").await?;
+        let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+            if !std::mem::replace(&mut article.is_read, true) {
+                tx.add(TOTAL, 1);
+            }
+            tx.delete_range(COPIES.within(id), ..).await?;
+            tx.put(COPIES.key((id, 0)), "copy");
+            Ok(())
+        });
+        assert_eq!(visited.await?, 100);
+        assert_eq!(store.get(TOTAL).await?.unwrap().value, 100);
+        assert_eq!(store.list(COPIES).delete().await?, 100);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_error_says_how_far_it_got() {
+    on_large_articles(async |store| {
+        let visited = store.list(ARTICLES).for_each(async |_tx, id, article| {
+            article.is_read = true;
+            if id == 99 { Err(Error::not_found()) } else { Ok(()) }
+        });
+        let error = visited.await.unwrap_err();
+        assert_eq!((error.code(), error.outcome()), (Code::NotFound, Outcome::Unknown));
+        assert!(error.to_string().contains("after 50 committed rows"), "{error}");
+        assert_eq!(store.list(BY_READ.equal(true)).count().await?, 50);
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn among_selects_the_rows_of_the_list_that_it_names() {
+    on_large_articles(async |store| {
+        let ids = Vec::from_iter((1..110).chain([5, 5]));
+        let visited = store.list(ARTICLES).among(&ids).for_each(async |_tx, _id, article| {
+            article.is_read = true;
+            Ok(())
+        });
+        assert_eq!(visited.await?, 99);
+        assert_eq!(store.list(BY_READ.equal(false)).names().await?, [0]);
+
+        assert_eq!(store.list(BY_READ.equal(true)).among([0, 1, 2]).delete().await?, 2);
+        assert_eq!(store.list(ARTICLES).range(4..).among([3, 4]).delete().await?, 1);
+        assert_eq!(store.list(ARTICLES).among(0..0).delete().await?, 0);
+        let limited = store.list(ARTICLES).limit(1).among([0]).delete().await;
+        assert_fails(limited, Code::InvalidParameter, "cannot be combined");
+        assert_eq!(store.list(ARTICLES).limit(3).names().await?, [0, 3, 5]);
         Ok(())
     })
     .await;
@@ -141,9 +334,11 @@ const ACCOUNTS: Table<(), u64> = Table::new("accounts/");
 const RECORDS: Table<Record, u64> = Table::new("records/");
 const BY_ACCOUNT: Index<Record, u64, (u64, u64)> = RECORDS.index(&["account", "value"]);
 const PURGE: Queue<u64> = Queue::new("purge");
+const ADD: Queue<u64> = Queue::new("add").timeout(Duration::from_secs(3600));
 
 fn records_app() -> App {
-    empty_app().index(BY_ACCOUNT).worker(PURGE, 1, purge)
+    let add_in_job = async |job: Job, by| add(job.store(), by).await.map(drop);
+    empty_app().index(BY_ACCOUNT).worker(PURGE, 1, purge).worker(ADD, 1, add_in_job)
 }
 
 async fn purge(job: Job, account: u64) -> Result<()> {
@@ -174,9 +369,9 @@ async fn add(store: Store, by: u64) -> Result<u64> {
 }
 
 #[tokio::test]
-#[ignore = "slow: needs 30,000 rows"]
+#[ignore = "slow: needs 36,000 rows"]
 async fn changes_span_many_transactions() -> Result<()> {
-    each_value_grows_once_beside_concurrent_updates::<5000>().await?;
+    each_value_grows_once_beside_concurrent_updates::<11_000>().await?;
     a_job_deletes_a_large_account_through_a_leader_kill::<25_000>().await
 }
 
@@ -190,11 +385,12 @@ async fn soak_changes_span_many_transactions() -> Result<()> {
 async fn each_value_grows_once_beside_concurrent_updates<const ROWS: u64>() -> Result<()> {
     let cluster = start(3, records_app, &[]).await;
     fill_records(&cluster.store(0), ROWS).await?;
-    let task = tokio::spawn(add(cluster.store(0), 1));
+    write(&cluster.store(0), |tx| _ = tx.enqueue(ADD, &1)).await?;
+    let jobs = Table::<()>::new("hearth/queues/add/");
     // Each update moves its row ahead in the index. They are dense, so that some meet a page.
     let update_until_done = async |node: usize| -> Result<u64> {
         let mut updates = 0;
-        while !task.is_finished() {
+        while cluster.store(node).list(&jobs).count().await? > 0 {
             let key = RECORDS.key((updates * 37 + node as u64) % ROWS);
             cluster
                 .store(node)
@@ -209,7 +405,6 @@ async fn each_value_grows_once_beside_concurrent_updates<const ROWS: u64>() -> R
     };
     let updates: u64 =
         join_all((0..3).map(update_until_done)).await.into_iter().sum::<Result<_>>()?;
-    assert_eq!(task.await.unwrap()?, ROWS);
     let records = cluster.store(0).list(RECORDS).await?;
     for record in &records {
         assert_eq!(record.value.value, record.name + 1 + ROWS * record.value.updates);

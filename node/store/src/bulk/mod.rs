@@ -1,0 +1,365 @@
+//! Changes of any number of rows. An interruption must not lead to a row being changed twice.
+//!
+//! | The call | Commits | A repetition is safe because |
+//! |---|---|---|
+//! | Fits in one transaction | atomically | all rows were changed, or none |
+//! | Is in a [job](job) | its position or its completion with each transaction | it continues there |
+//! | Is any other | in pages | each page has passed a second run of the closure |
+
+mod change;
+pub(crate) mod job;
+
+use std::marker::PhantomData;
+use std::panic::Location;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::backend::Progress;
+use crate::bulk::change::{BulkChange, BulkPage, Kind, PageError, Target};
+use crate::name::{decode_name, key_text};
+use crate::value::canonical;
+use crate::{Code, Error, Key, List, Name, Result, Store, Table, ToName, Transaction};
+
+/// Maximum number of rows in a page that runs a closure. With twice as many, the p99 of other
+/// requests' reads more than doubles.
+pub const PAGE_ROWS_MAX: usize = 50;
+
+impl<T, K: Name, O> List<T, K, Store, O> {
+    /// Passes each row to `change`, and stores it if it has changed. Returns the number of rows that it
+    /// has visited. This is `UPDATE … WHERE`, for any number of rows.
+    ///
+    /// ```
+    /// # use hearth::{Index, Result, Store, Table};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Message { user: u64, is_read: bool }
+    /// const MESSAGES: Table<Message, u64> = Table::new("messages/");
+    /// const BY_USER: Index<Message, u64, (u64, bool)> = MESSAGES.index(&["user", "is_read"]);
+    ///
+    /// async fn mark_read(store: &Store, user: u64) -> Result<u64> {
+    ///     store.list(BY_USER.equal((user, false))).for_each(async |_tx, _id, message| {
+    ///         message.is_read = true;
+    ///         Ok(())
+    ///     }).await
+    /// }
+    /// ```
+    ///
+    /// It visits the keys that are in the list at its start, each once, and holds those keys in memory. It
+    /// reads each row again in a [transaction](Store::transact), and skips one that has left the range.
+    /// `change` may read and write other rows through that transaction. It may run several times for a row, so
+    /// it must have no other effect.
+    ///
+    /// If the change fits the limits of one transaction, it is atomic. A larger one commits pages of up to 50
+    /// rows, which give way to other writes:
+    ///
+    /// - In a job, each commit records how far the call has got. The next attempt continues there, in the order
+    ///   of the keys, and a call that has finished only returns its number again.
+    /// - Elsewhere, the change must be safe to repeat: each changed row has left the list, or a second run of
+    ///   `change` alters nothing. A page is checked for that before it commits.
+    ///
+    /// `docs/concepts/transactions.md` says how the calls of a job are told apart.
+    ///
+    /// # Errors
+    /// The first error of `change` or of a transaction ends it. [`Error::rows_done`] has the number of
+    /// rows that were committed before. Besides:
+    /// - [`Code::InvalidBody`] if a page is not safe to repeat, and no job records it.
+    /// - [`Code::LockLost`] if the attempt of its job has ended.
+    /// - [`Code::ResultTooLarge`], before any change, if even the differences between the keys do not fit in
+    ///   the node's memory.
+    #[track_caller]
+    pub fn for_each<F>(self, change: F) -> impl Future<Output = Result<u64>>
+    where
+        T: Serialize + DeserializeOwned,
+        F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+    {
+        for_each::<T, K, F>(self.into_target(), Location::caller(), change)
+    }
+
+    /// Deletes the rows, and returns their number. This is `DELETE … WHERE`, for any number of rows.
+    ///
+    /// It follows the rules of [`List::for_each`]: it is atomic if it fits in one transaction, a job continues
+    /// it, and it leaves the rows that were added after its start. It decodes no row.
+    #[track_caller]
+    pub fn delete(self) -> impl Future<Output = Result<u64>> {
+        delete(self.into_target(), Location::caller())
+    }
+
+    /// Selects the rows of this list that have one of `names`, to change or delete them. This is
+    /// `WHERE id = ANY($1)`. It reads no other row, and visits each once, in the order of the names.
+    ///
+    /// ```
+    /// # use hearth::{Index, Result, Store, Table};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Message { user: u64, is_read: bool }
+    /// const MESSAGES: Table<Message, u64> = Table::new("messages/");
+    /// const BY_USER: Index<Message, u64, u64> = MESSAGES.index(&["user"]);
+    ///
+    /// // It skips the messages of other users.
+    /// async fn discard(store: &Store, user: u64, ids: &[u64]) -> Result<u64> {
+    ///     store.list(BY_USER.equal(user)).among(ids).delete().await
+    /// }
+    /// ```
+    ///
+    /// The call fails with [`Code::InvalidParameter`] if the list has an `offset` or a `limit`.
+    pub fn among(self, names: impl IntoIterator<Item: ToName<K>>) -> Among<T, K> {
+        let keys = names.into_iter().map(|name| key_text(&self.table_prefix, &name));
+        let keys = keys.map(|key| whole_key::<()>(&key).into_text()).collect::<Result<_>>();
+        let target = self.into_target().and_then(|target| target.among(keys?));
+        Among { target, types: PhantomData }
+    }
+
+    fn into_target(self) -> Result<Target> {
+        Ok(Target {
+            store: self.source,
+            request: self.request?,
+            limit: self.limit,
+            prefix_bytes: self.table_prefix.len(),
+            keys: None,
+        })
+    }
+}
+
+/// The rows that [`List::among`] has selected.
+#[derive(Debug)]
+#[must_use = "call `for_each` or `delete`"]
+pub struct Among<T, K = String> {
+    target: Result<Target>,
+    types: PhantomData<fn() -> (T, K)>,
+}
+
+impl<T, K: Name> Among<T, K> {
+    /// See [`List::for_each`].
+    #[track_caller]
+    pub fn for_each<F>(self, change: F) -> impl Future<Output = Result<u64>>
+    where
+        T: Serialize + DeserializeOwned,
+        F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+    {
+        for_each::<T, K, F>(self.target, Location::caller(), change)
+    }
+
+    /// See [`List::delete`].
+    #[track_caller]
+    pub fn delete(self) -> impl Future<Output = Result<u64>> {
+        delete(self.target, Location::caller())
+    }
+}
+
+/// The place of a call in the application's source.
+type Site = &'static Location<'static>;
+
+async fn for_each<T, K, F>(target: Result<Target>, site: Site, change: F) -> Result<u64>
+where
+    T: Serialize + DeserializeOwned,
+    K: Name,
+    F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+{
+    let mut bulk = BulkChange::begin(target?, Kind::ForEach, site).await?;
+    while let Some(page) = bulk.next_page().await? {
+        let change = change.clone();
+        let result = bulk.store.run(page.progress(), async move |tx| {
+            change_page::<T, K, F>(tx, &page, change).await.map_err(PageError::Rows)
+        });
+        let result = result.await;
+        bulk.record(result)?;
+    }
+    Ok(bulk.finish())
+}
+
+/// Returns the number of rows that it has visited.
+async fn change_page<T, K, F>(tx: &Transaction, page: &BulkPage, change: F) -> Result<u64>
+where
+    T: Serialize + DeserializeOwned,
+    K: Name,
+    F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+{
+    let claim = page.read_claim(tx).await?;
+    let mut rows = 0;
+    let mut written = Vec::new();
+    for position in 0..page.keys.len() {
+        let Some(key) = page.key_in_range(tx, position).await? else { continue };
+        let Some(mut row) = RowUpdate::<T>::read(tx, key).await? else { continue };
+        let old_write_count = tx.write_count()?;
+        change.clone()(tx, decode_name(key, page.prefix_bytes)?, &mut row.value).await?;
+        row.write(tx).await?;
+        if tx.write_count()? != old_write_count {
+            written.push(position);
+        }
+        rows += 1;
+    }
+    if let Some(reason) = page.reason_to_check(claim.as_ref()).filter(|_| !written.is_empty()) {
+        let trial = tx.begin_trial()?;
+        let changed_row = run_again::<T, K, F>(tx, page, written, change).await;
+        let other_effect = tx.end_trial(trial).await;
+        if let Some(effect) = changed_row?.or(other_effect?) {
+            return Err(not_repeatable(&effect, reason));
+        }
+    }
+    page.record(tx, claim, rows)?;
+    Ok(rows)
+}
+
+/// Runs `change` for the rows at `positions` that are still in the list. Describes the first that it changes.
+async fn run_again<T, K, F>(
+    tx: &Transaction,
+    page: &BulkPage,
+    positions: Vec<usize>,
+    change: F,
+) -> Result<Option<String>>
+where
+    T: Serialize + DeserializeOwned,
+    K: Name,
+    F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+{
+    for position in positions {
+        let Some(key) = page.key_in_range(tx, position).await? else { continue };
+        let Some(mut row) = RowUpdate::<T>::read(tx, key).await? else { continue };
+        let result = change.clone()(tx, decode_name(key, page.prefix_bytes)?, &mut row.value).await;
+        if row.is_changed() {
+            return Ok(Some(format!("change {key:?} again")));
+        }
+        match result.and_then(|()| tx.write_count()) {
+            Ok(_) => {}
+            // An insert ends a second call here, before that has changed this row or a later one.
+            Err(error) if error.code() == Code::Duplicate => break,
+            Err(error) if error.is_retryable() || change::is_limit(&error) => return Err(error),
+            Err(error) => return Ok(Some(format!("fail at {key:?} ({error})"))),
+        }
+    }
+    Ok(None)
+}
+
+fn not_repeatable(effect: &str, reason: &str) -> Error {
+    let detail = format!(
+        "for_each: this change is not safe to repeat, because a second call would {effect}. {reason}"
+    );
+    Error::new(Code::InvalidBody, detail).misuse()
+}
+
+async fn delete(target: Result<Target>, site: Site) -> Result<u64> {
+    let mut bulk = BulkChange::begin(target?, Kind::Delete, site).await?;
+    while let Some(page) = bulk.next_page().await? {
+        let is_recorded = page.is_recorded();
+        let result = match commit_deletes(&bulk.store, page.clone()).await {
+            // A job must be able to free space, and a delete is safe to repeat.
+            Err(PageError::Transaction(error))
+                if is_recorded && error.code() == Code::StorageFull =>
+            {
+                commit_deletes(&bulk.store, page.unrecorded()).await
+            }
+            result => result,
+        };
+        bulk.record(result)?;
+    }
+    Ok(bulk.finish())
+}
+
+async fn commit_deletes(store: &Store, page: BulkPage) -> Result<u64, PageError> {
+    let transaction = store.run(page.progress(), async move |tx| {
+        delete_page(tx, &page).await.map_err(PageError::Rows)
+    });
+    transaction.await
+}
+
+async fn delete_page(tx: &Transaction, page: &BulkPage) -> Result<u64> {
+    let claim = page.read_claim(tx).await?;
+    let mut rows = 0;
+    for position in 0..page.keys.len() {
+        let Some(key) = page.key_in_range(tx, position).await? else { continue };
+        tx.delete(whole_key::<()>(key));
+        rows += 1;
+    }
+    page.record(tx, claim, rows)?;
+    Ok(rows)
+}
+
+impl Store {
+    /// Like [`Store::transact`], for one of a [`Pages`]. It gives way to ordinary writes.
+    #[doc(hidden)]
+    pub async fn transact_page<R, E, F>(&self, body: F) -> Result<R, E>
+    where
+        F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
+        E: From<Error>,
+    {
+        self.run(Progress { is_bulk: true, ..Progress::start() }, body).await
+    }
+}
+
+/// Divides keys into pages. A page that fails shrinks to a tenth, and the size doubles again after each.
+#[derive(Debug)]
+pub struct Pages {
+    keys: Vec<String>,
+    start: usize,
+    rows: usize,
+    rows_max: usize,
+}
+
+impl Pages {
+    /// Begins with a page of `rows_max` keys.
+    pub fn new(keys: Vec<String>, rows_max: usize) -> Self {
+        Self { keys, start: 0, rows: rows_max, rows_max }
+    }
+
+    /// Returns the current page, or `None` after the last.
+    pub fn current(&self) -> Option<&[String]> {
+        self.keys[self.start..].chunks(self.rows).next()
+    }
+
+    /// Moves to the next page.
+    pub fn advance(&mut self) {
+        self.start = self.keys.len().min(self.start + self.rows);
+        self.rows = self.rows_max.min(2 * self.rows);
+    }
+
+    /// Shrinks the current page. Returns false if it has only one key.
+    pub fn shrink(&mut self) -> bool {
+        let rows = self.current().map_or(1, <[String]>::len);
+        self.rows = rows.div_ceil(10);
+        rows > 1
+    }
+}
+
+/// A row that was read so that a closure can change it.
+pub(crate) struct RowUpdate<T> {
+    pub(crate) value: T,
+    key: Key<T>,
+    /// The JSON in the store, and that of `value`, before the change.
+    stored: Option<Bytes>,
+    encoded: Option<String>,
+}
+
+impl<T: Serialize + DeserializeOwned> RowUpdate<T> {
+    pub(crate) async fn read(tx: &Transaction, key: &str) -> Result<Option<Self>> {
+        let Some(value) = tx.get(whole_key::<T>(key)).await? else { return Ok(None) };
+        let encoded = to_json(&value);
+        Ok(Some(Self { value, key: whole_key(key), stored: tx.get_json(key).await?, encoded }))
+    }
+
+    fn is_changed(&self) -> bool {
+        to_json(&self.value) != self.encoded
+    }
+
+    /// Puts the row if it has changed. Takes `&mut self`, so that `T` need not be `Sync`.
+    pub(crate) async fn write(&mut self, tx: &Transaction) -> Result<()> {
+        if !self.is_changed() {
+            return Ok(());
+        }
+        if tx.get_json(self.key.as_str()).await? != self.stored {
+            let detail = "the closure changed its row, and also wrote or deleted it through `tx`. Do \
+                only one of these";
+            return Err(Error::new(Code::InvalidBody, detail).misuse());
+        }
+        tx.put(&self.key, &self.value);
+        Ok(())
+    }
+}
+
+fn whole_key<T>(key: &str) -> Key<T> {
+    Table::<T>::new("").key(key)
+}
+
+/// Returns `None` for a row that cannot be encoded. A put reports the reason.
+fn to_json<T: Serialize>(row: &T) -> Option<String> {
+    canonical::encode(row).ok().map(|encoded| encoded.json)
+}
