@@ -46,7 +46,36 @@ async fn main() -> Result<(), BoxError> {
             "{rows} inserts of {text_bytes} bytes: a put waits {median:.0?}, at most {max:.0?}"
         );
     }
+
+    // The last has one row too many for a transaction, and so runs in pages.
+    for (rows, text_bytes) in [(1000, 20), (10_000, 20), (10_000, 300), (10_001, 20)] {
+        let mut update_delays = Vec::new();
+        let mut delete_delays = Vec::new();
+        for _ in 0..9 {
+            insert(&store, 0, rows - 1, text_bytes).await?;
+            insert(&store, rows - 1, 1, text_bytes).await?;
+            update_delays.push(longest_put(&store, move_to_other_account(&store)).await?);
+            let delete = async { store.list(RECORDS).delete().await.map(drop) };
+            delete_delays.push(longest_put(&store, delete).await?);
+        }
+        for (call, mut delays) in [("for_each", update_delays), ("delete", delete_delays)] {
+            delays.sort();
+            let (median, max) = (delays[4], delays[8]);
+            println!(
+                "{call} of {rows} rows of {text_bytes} bytes: a put waits {median:.0?}, at most {max:.0?}"
+            );
+        }
+    }
     Ok(())
+}
+
+/// Changes the indexed field of every row.
+async fn move_to_other_account(store: &Store) -> Result<()> {
+    let visited = store.list(RECORDS).for_each(async |_tx, _id, record| {
+        record.account = 2;
+        Ok(())
+    });
+    visited.await.map(drop)
 }
 
 /// Inserts rows in one transaction.
