@@ -46,8 +46,8 @@ impl Context {
         })
     }
 
-    /// Returns a store that acts as the application, and so can read and write every key. That holds
-    /// even behind a [`Role`](crate::Role): only a `Store` that a handler extracts acts as the client.
+    /// Returns a store that acts as the application, and so can read and write every key. Behind a
+    /// [`Role`](crate::Role), it acts as the client instead.
     pub fn store(&self) -> Store {
         self.store.clone()
     }

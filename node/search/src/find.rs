@@ -106,6 +106,8 @@ impl<T: DeserializeOwned, K: Name> Find<'_, T, K> {
                 "a search needs the store of a node, but this is a remote one. Call a route".into(),
             )
         })?;
+        let substitute = store.substitute()?;
+        let store = substitute.as_deref().unwrap_or(store);
         let scope = self.scope.clone().ok_or_else(|| {
             misuse("the scope of a search must be a string, an integer or a boolean".into())
         })?;

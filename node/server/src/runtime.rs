@@ -1,5 +1,6 @@
-//! The two Tokio runtimes of a node. One runs consensus and Hearth's own APIs. The other runs all
-//! code of the application, which may block its threads, and the listener that serves its router.
+//! The Tokio runtimes of a node. One runs consensus and Hearth's own APIs. Another runs the code of
+//! the application, which may block its threads, and the listener that serves its router. The tasks
+//! that are spawned behind a `Role` have [a third](crate::transactions::rights).
 
 use std::cell::OnceCell;
 use std::io;

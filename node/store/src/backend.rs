@@ -17,6 +17,7 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
 pub use crate::error::UnloggedError;
+pub use crate::guard::StreamGuard;
 pub use crate::index::declaration::Declaration;
 pub use crate::index::violations::Violations;
 pub use crate::range::KeyRange;
@@ -76,6 +77,18 @@ pub trait Backend: Any + Send + Sync {
     }
     /// Returns this backend with reads that are linearizable, and attempts that need no confirmation.
     fn current(self: Arc<Self>) -> Arc<dyn Backend>;
+    /// Returns the backend of [`Store::as_application`](crate::Store::as_application), unless that is this one.
+    fn for_application(self: Arc<Self>) -> Option<Arc<dyn Backend>> {
+        None
+    }
+    /// Returns the backend for a clone of the store, if that must remember the calling request.
+    fn for_clone(&self) -> Option<Arc<dyn Backend>> {
+        None
+    }
+    /// Returns the condition under which a live query or a watch that begins now continues.
+    fn stream_guard(&self) -> Option<Arc<dyn StreamGuard>> {
+        None
+    }
     /// Returns the span for all attempts of a transaction, which is disabled unless it is traced.
     fn transaction_span(&self) -> tracing::Span {
         tracing::Span::none()

@@ -13,6 +13,7 @@ mod blob;
 mod bulk;
 mod error;
 mod event;
+mod guard;
 mod id;
 mod index;
 mod key;
@@ -94,8 +95,8 @@ pub use write::{Add, Delete, Insert, Put};
 /// is therefore a lease.
 ///
 /// # As an extractor
-/// In a node, a handler receives a store that may read and write every key or, behind a `Role`, one
-/// that acts as the client. In any other axum server, add `Extension(client.store())` as a layer.
+/// In a node, a handler receives a store that may read and write every key. Behind a `Role`, that and
+/// every other store act as the client, and so does a clone that is made there. In any other axum server, add `Extension(client.store())` as a layer.
 ///
 /// # Errors
 /// Any call may fail with [`Code::NoLeader`] if no leader is reached in time, with
@@ -105,7 +106,6 @@ pub use write::{Add, Delete, Insert, Put};
 /// A write is sent again if the leader fails, and is applied once. Only if an outage outlasts the
 /// request timeout can it fail although it was applied: see [`Error::outcome`]. A write that is
 /// dropped before it completes may also be applied.
-#[derive(Clone)]
 pub struct Store(
     Arc<dyn backend::Backend>,
     /// Set if it is the store of a job.
@@ -127,6 +127,31 @@ impl Store {
     #[must_use = "this store is unchanged"]
     pub fn current(&self) -> Self {
         Self(Arc::clone(&self.0).current(), self.1.clone())
+    }
+
+    /// Returns this store with the rights of the application, which may read and write every key, also
+    /// behind a `Role`. The handler must then do its own checks.
+    ///
+    /// ```
+    /// use hearth::{Key, Result, Store};
+    ///
+    /// // The client's token may be unable to write this key.
+    /// async fn count_download(store: Store) -> Result<()> {
+    ///     store.as_application().add(Key::new("downloads"), 1).await.map(drop)
+    /// }
+    /// ```
+    ///
+    /// A remote store keeps the rights of its credential.
+    #[must_use = "this store is unchanged"]
+    pub fn as_application(&self) -> Self {
+        let backend = Arc::clone(&self.0).for_application();
+        Self(backend.unwrap_or_else(|| Arc::clone(&self.0)), self.1.clone())
+    }
+}
+
+impl Clone for Store {
+    fn clone(&self) -> Self {
+        Self(self.0.for_clone().unwrap_or_else(|| Arc::clone(&self.0)), self.1.clone())
     }
 }
 

@@ -11,6 +11,7 @@ use futures_util::{StreamExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 
 use crate::backend::{Changes, KeyRange};
+use crate::guard::guard_stream;
 use crate::name::{Name, decode_name};
 use crate::read::{continue_list, first_page};
 use crate::{Error, Event, Result, Store, Table};
@@ -53,8 +54,8 @@ impl<T, K> Watch<T, K> {
 ///
 /// It continues across elections, and after an entry that it cannot decode, which it reports as
 /// [`Code::UnexpectedValue`](crate::Code::UnexpectedValue). Any other error is its last item: the
-/// node is stopping or cannot reach a leader, or unread events were compacted. To recover, watch
-/// again [`with_current`](Watch::with_current).
+/// node is stopping or cannot reach a leader, unread events were compacted, or the access or the web
+/// session of the request has ended. To recover, watch again [`with_current`](Watch::with_current).
 ///
 /// ```
 /// use futures_util::StreamExt;
@@ -106,12 +107,13 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {
                     Event::Synced { revision } => Event::Synced { revision },
                 })
             };
+            let guard = self.store.backend()?.stream_guard();
             let changes = match (self.has_current, self.after) {
                 (false, after) => self.store.backend()?.watch(prefix, after).await?,
                 (true, None) => open_with_current(self.store, prefix).await?,
                 (true, Some(_)) => return Err(Error::exclusive("with_current and after")),
             };
-            Ok(Events(changes.map(decode).fuse().boxed()))
+            Ok(Events(guard_stream(changes, guard).map(decode).fuse().boxed()))
         })
     }
 }

@@ -19,6 +19,7 @@ mod local_reads;
 mod logs;
 mod once;
 mod queues;
+mod rights;
 mod roles;
 mod routes;
 mod rows;

@@ -7,6 +7,7 @@
 mod local_reads;
 mod once;
 mod role;
+mod scoped;
 mod sse;
 mod tunnel;
 
@@ -35,6 +36,7 @@ use hearthdb_server::request::problem::Problem;
 use hearthdb_server::request::record::{ACCESS_LOG_TARGET, to_logged_ms};
 use hearthdb_server::request::streams::IsStream;
 use hearthdb_server::transactions::local_store::LocalStore;
+use hearthdb_server::transactions::rights::Scope;
 use hearthdb_store::backend::UnloggedError;
 use hearthdb_store::{Code, Error};
 pub use local_reads::{LocalReads, TrackPosition};
@@ -141,6 +143,10 @@ impl Exchange {
         let Ok(mut response) =
             handled.unwrap_or_else(|_| Ok(Error::internal("it panicked").into_response()));
 
+        if self.store.has_web_sessions() {
+            let scope = Scope::Response(Arc::clone(&self.store));
+            response = response.map(|body| scoped::body(scope, body));
+        }
         if response.extensions().get::<IsStream>().is_some() {
             self.connection.limit_unsent_data();
         }

@@ -18,7 +18,7 @@ use hearthdb_state::state::policy::Action;
 use hearthdb_store::{Code, Error};
 use tower::{Layer, Service};
 
-use crate::application::{Exchange, label, tunnel};
+use crate::application::{Exchange, label, scoped, tunnel};
 use crate::exchange::find_secret;
 use crate::revocable;
 
@@ -26,12 +26,14 @@ use crate::revocable;
 /// `router.route_layer(Role::Write)`. Put a `CorsLayer` outside it, because a preflight request has
 /// no credentials.
 ///
-/// Behind it, a handler can extract its [`Principal`], and the `Store` that it extracts acts as the
-/// client, within the client's key prefixes. Denials are audited. A revocation ends the handler, its
-/// streams and its WebSocket.
+/// Behind it, a handler can extract its [`Principal`]. Every `Store` acts as the client, within the
+/// client's key prefixes, also one that the setup has put into `State`. For more rights, call
+/// [`as_application`](hearthdb_store::Store::as_application). Denials are audited. A revocation ends the
+/// handler, its streams and its WebSocket.
 ///
-/// **Any other `Store` has the rights of the application**, such as one that the setup has put into
-/// `State`. It ignores the client's key prefixes, and can write on a route with `Role::Read`.
+/// A store that the handler extracts or clones keeps the client's rights in a spawned task, such as that
+/// of a WebSocket. In such a task, any other store fails with [`Code::Internal`], as does one within a
+/// shared `Arc`.
 ///
 /// While a cluster has no tokens, client certificates or users, nobody has a role. The exception is a
 /// node with `app.open_roles`, as under `dev` and in a `testing::Cluster`, where every direct client
@@ -121,13 +123,16 @@ impl Role {
             head.extensions.insert(store.acting_as(authorization.clone()));
             tunnel::intercept(&mut head.extensions, node, &authorization).await?;
             let wrap = |body| revocable::body(body, node, &authorization);
+            let scope = store.client_scope(node, authorization.clone()).await;
+            let scope = scope.map_err(Error::internal)?;
+            let handler = handler(Request::from_parts(head, wrap(body)));
             let response = tokio::select! {
                 biased;
-                response = handler(Request::from_parts(head, wrap(body))) => response,
+                response = scoped::future(scope.clone(), handler) => response,
                 problem = authorization.revoked(node) => return Err(problem.with_unknown_outcome()),
             };
             authorization.check(node, None).map_err(Problem::with_unknown_outcome)?;
-            Ok(response.map(|response| response.map(wrap)))
+            Ok(response.map(|response| response.map(|body| wrap(scoped::body(scope, body)))))
         };
         let mut response =
             handled.await.unwrap_or_else(|it| Ok(it.into_public_error().into_response()))?;

@@ -1,5 +1,7 @@
 //! The options, limits and errors of a search, and invalid declarations.
 
+use std::sync::{Arc, OnceLock};
+
 use axum::Router;
 use axum::routing::get;
 use hearth::testing::Cluster;
@@ -124,11 +126,16 @@ async fn misuse_is_an_error() {
 #[tokio::test]
 async fn a_client_needs_access_to_the_whole_table() {
     let search = async |store: Store| names(&store, "").await.map(drop);
-    let router = Router::new().route("/", get(search).route_layer(Role::Read));
+    let shared = Arc::new(OnceLock::new());
+    let in_handler = Arc::clone(&shared);
+    let search_shared = async move || names(in_handler.get().unwrap(), "").await.map(drop);
+    let router = Router::new().route("/", get(search)).route("/shared", get(search_shared));
+    let router = router.route_layer(Role::Read);
     let tokens = concat!(env!("CARGO_MANIFEST_DIR"), "/../hearthd/tests/tokens.toml");
     let admin = format!("hearth_{}_{}", "3".repeat(16), "3".repeat(64));
     let app = move || app().serve(router.clone());
     let cluster = Cluster::start_with(1, app, config().tokens_file(tokens)).await.unwrap();
+    shared.set(cluster.store(0)).unwrap();
     let address = cluster.url(0).strip_prefix("http://").unwrap().parse().unwrap();
     for (name, prefix, status, indexes) in
         [("table", "notes/", 200, 2), ("part", "notes/0", 403, 0)]
@@ -136,7 +143,9 @@ async fn a_client_needs_access_to_the_whole_table() {
         let grant = json!({"name": name, "role": "read", "prefixes": [prefix]});
         let user = api(&cluster, 0).with_token(Some(&admin)).create_token(grant).await;
         let client = hearthdb_testkit::http::Client::new(address).with_token(user.token());
-        assert_eq!(client.patient().status("GET /").await, status);
+        let client = client.patient();
+        assert_eq!(client.status("GET /").await, status);
+        assert_eq!(client.status("GET /shared").await, status);
         assert_eq!(user.cluster_status().await.unwrap().search_indexes.len(), indexes);
     }
 }

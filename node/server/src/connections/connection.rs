@@ -173,7 +173,10 @@ impl Connection {
     pub fn public_store(&self) -> Arc<LocalStore> {
         let (node, mut last) = (&self.server.node, self.public_store.lock());
         last.take_if(|store| {
-            Arc::strong_count(store) > 1 || store.has_written() || store.has_position()
+            Arc::strong_count(store) > 1
+                || store.has_written()
+                || store.has_position()
+                || store.has_web_sessions()
         });
         Arc::clone(last.get_or_insert_with(|| {
             LocalStore::new(&self.server.scheduler, node.public.clone(), None)

@@ -10,7 +10,7 @@ use hearthdb_monitoring::traces;
 use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
     Attempt, Backend, Changes, Commit, CommitOutcome, ListMemory, OnceRequest, Page, PageRequest,
-    Progress, ReadSet, Run, Sharing, Subscription, Turn, UnnamedEntry, Write, Written,
+    Progress, ReadSet, Run, Sharing, StreamGuard, Subscription, Turn, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Error, Result};
 use tracing::Span;
@@ -23,23 +23,31 @@ use crate::transactions::{commit, confirm, once};
 
 impl Backend for LocalStore {
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
-        Box::pin(async move { Ok(self.get(key, is_local).await?) })
+        Box::pin(async move {
+            Ok(self.substitute()?.as_deref().unwrap_or(self).get(key, is_local).await?)
+        })
     }
 
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>> {
-        Box::pin(async move { Ok(self.list(request).await?) })
+        Box::pin(
+            async move { Ok(self.substitute()?.as_deref().unwrap_or(self).list(request).await?) },
+        )
     }
 
     fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
-        self.open_list()
+        self.bind_to_request().as_deref().unwrap_or(self).open_list()
     }
 
     fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>> {
-        Box::pin(async move { Ok(self.write(write).await?) })
+        Box::pin(
+            async move { Ok(self.substitute()?.as_deref().unwrap_or(self).write(write).await?) },
+        )
     }
 
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
-        Box::pin(async move { Ok(self.watch(prefix, after).await?) })
+        Box::pin(async move {
+            Ok(self.substitute()?.as_deref().unwrap_or(self).watch(prefix, after).await?)
+        })
     }
 
     fn transaction_span(&self) -> Span {
@@ -51,18 +59,32 @@ impl Backend for LocalStore {
 
     fn begin(self: Arc<Self>, progress: Progress) -> BoxFuture<'static, Result<Box<dyn Attempt>>> {
         Box::pin(async move {
-            Ok(Box::new(LocalAttempt::begin(self, progress).await?) as Box<dyn Attempt>)
+            let store = self.substitute()?.unwrap_or(self);
+            Ok(Box::new(LocalAttempt::begin(store, progress).await?) as Box<dyn Attempt>)
         })
     }
 
     fn subscribe(self: Arc<Self>) -> BoxFuture<'static, Result<Box<dyn Subscription>>> {
         Box::pin(async move {
-            Ok(Box::new(LocalSubscription::open(self).await?) as Box<dyn Subscription>)
+            let store = self.substitute()?.unwrap_or(self);
+            Ok(Box::new(LocalSubscription::open(store).await?) as Box<dyn Subscription>)
         })
     }
 
     fn current(self: Arc<Self>) -> Arc<dyn Backend> {
-        self.with_current_reads()
+        self.bind_to_request().unwrap_or(self).with_current_reads()
+    }
+
+    fn for_application(self: Arc<Self>) -> Option<Arc<dyn Backend>> {
+        Some(self.bind_to_request().unwrap_or(self).with_application_rights())
+    }
+
+    fn for_clone(&self) -> Option<Arc<dyn Backend>> {
+        Some(self.bind_to_request()?)
+    }
+
+    fn stream_guard(&self) -> Option<Arc<dyn StreamGuard>> {
+        self.web_session_guard()
     }
 }
 

@@ -8,7 +8,7 @@ use hearthdb_state::command::context::Fence;
 use hearthdb_state::command::principal::APPLICATION_PRINCIPAL;
 use hearthdb_state::state::contents::State;
 use hearthdb_store::Store;
-use hearthdb_store::backend::Written;
+use hearthdb_store::backend::{StreamGuard, Written};
 use parking_lot::Mutex;
 
 use crate::request::access::authorization::Authorization;
@@ -18,10 +18,27 @@ use crate::request::streams::{EventBuffers, Listener, StreamPermit};
 use crate::transactions::position::Position;
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::setup;
+use crate::transactions::web_sessions::WebSessions;
 
 tokio::task_local! {
     /// The store of the request that this task handles.
-    static HANDLER_STORE: Arc<LocalStore>;
+    static HANDLER_STORE: HandlerStore;
+}
+
+/// The store of a request, for as long as its handler runs.
+struct HandlerStore(Arc<LocalStore>);
+
+impl Drop for HandlerStore {
+    fn drop(&mut self) {
+        if let Some(sessions) = self.0.web_sessions.get() {
+            sessions.resume();
+        }
+    }
+}
+
+/// Passes the store of the calling handler to `action`, if there is one.
+fn with_handler<T>(action: impl FnOnce(&Arc<LocalStore>) -> T) -> Option<T> {
+    HANDLER_STORE.try_with(|handler| action(&handler.0)).ok()
 }
 
 /// The store of one node, as one principal.
@@ -34,6 +51,10 @@ pub struct LocalStore {
     pub(super) is_backfill: bool,
     /// Whether every read and attempt asks the leader first.
     pub(super) is_current: bool,
+    /// Whether it has its own [rights](super::rights) even behind a `Role`.
+    pub(super) keeps_rights: bool,
+    /// Those of this request, or of the one in which this store was cloned.
+    web_sessions: OnceLock<Arc<WebSessions>>,
     writes: WriteCounts,
     /// Set on the store of a request that is behind the layer `LocalReads`.
     position: OnceLock<Arc<Position>>,
@@ -78,6 +99,8 @@ impl LocalStore {
             fence: None,
             is_backfill: false,
             is_current: false,
+            keeps_rights: false,
+            web_sessions: OnceLock::new(),
             writes: WriteCounts::default(),
             position: OnceLock::new(),
             event_buffers: Mutex::default(),
@@ -98,14 +121,94 @@ impl LocalStore {
         Store::new(Arc::new(Self { parent, ..Self::plain(&self.scheduler, authorization) }))
     }
 
-    pub(super) fn with_current_reads(self: Arc<Self>) -> Arc<Self> {
-        Arc::new(Self {
+    /// Returns a copy, whose writes count as those of the same request.
+    fn copy(&self) -> Self {
+        let this =
+            |handler: &Arc<Self>| std::ptr::eq(&**handler, self).then(|| Arc::clone(handler));
+        Self {
             fence: self.fence.clone(),
             is_backfill: self.is_backfill,
-            is_current: true,
-            parent: Some(Arc::clone(self.parent.as_ref().unwrap_or(&self))),
+            is_current: self.is_current,
+            keeps_rights: self.keeps_rights,
+            web_sessions: self.web_sessions.clone(),
+            parent: self.parent.clone().or_else(|| with_handler(this)?),
             ..Self::plain(&self.scheduler, self.authorization.clone())
-        })
+        }
+    }
+
+    /// Like [`LocalStore::copy`], but it finds the request also outside its handler.
+    fn child(self: &Arc<Self>) -> Self {
+        Self { parent: Some(Arc::clone(self.parent.as_ref().unwrap_or(self))), ..self.copy() }
+    }
+
+    pub(super) fn with_authorization(&self, authorization: Authorization) -> Arc<Self> {
+        Arc::new(Self { authorization, ..self.copy() })
+    }
+
+    pub(super) fn with_current_reads(self: Arc<Self>) -> Arc<Self> {
+        Arc::new(Self { is_current: true, ..self.child() })
+    }
+
+    pub(super) fn with_application_rights(self: Arc<Self>) -> Arc<Self> {
+        let mut store = Self { keeps_rights: true, ..self.child() };
+        if !store.authorization.is_application() {
+            store.authorization = Authorization::application(APPLICATION_PRINCIPAL);
+        }
+        Arc::new(store)
+    }
+
+    /// Returns a copy that keeps the client and the web sessions of the calling request in any task,
+    /// unless this store already does.
+    pub(super) fn bind_to_request(&self) -> Option<Arc<Self>> {
+        let client = self.calling_client();
+        let sessions = self.unknown_web_sessions();
+        if client.is_none() && sessions.is_none() {
+            return None;
+        }
+        let mut store = self.copy();
+        if let Some(client) = client {
+            store.authorization = client;
+        }
+        if let Some(sessions) = sessions {
+            store.web_sessions = sessions.into();
+        }
+        Some(Arc::new(store))
+    }
+
+    pub(super) fn is_in_handler() -> bool {
+        with_handler(|_| ()).is_some()
+    }
+
+    pub(super) fn web_sessions_of_handler() -> Option<Arc<WebSessions>> {
+        with_handler(|handler| Arc::clone(handler.web_sessions.get_or_init(Arc::default)))
+    }
+
+    /// Returns the web sessions of the calling request, unless this store already leads to them.
+    fn unknown_web_sessions(&self) -> Option<Arc<WebSessions>> {
+        if !self.scheduler.has_web_sessions.load(Ordering::Relaxed) {
+            return None;
+        }
+        let request = self.parent.as_deref().unwrap_or(self);
+        if with_handler(|handler| std::ptr::eq(&**handler, request))? {
+            return None;
+        }
+        let sessions = Self::web_sessions_of_handler()?;
+        self.web_sessions.get().is_none_or(|own| !Arc::ptr_eq(own, &sessions)).then_some(sessions)
+    }
+
+    /// Returns the web sessions under which a stream of this store begins.
+    pub(super) fn web_session_guard(&self) -> Option<Arc<dyn StreamGuard>> {
+        let own = || self.web_sessions.get().or_else(|| self.parent.as_ref()?.web_sessions.get());
+        let of_handler = match self.scheduler.has_web_sessions.load(Ordering::Relaxed) {
+            true => Self::web_sessions_of_handler(),
+            false => None,
+        };
+        Some(of_handler.or_else(|| own().cloned())?)
+    }
+
+    /// Returns whether the streams of this store's request may depend on web sessions.
+    pub fn has_web_sessions(&self) -> bool {
+        self.web_sessions.get().is_some()
     }
 
     /// Returns the position of this request. The first call gives it the revision that its client
@@ -143,7 +246,7 @@ impl LocalStore {
                 .filter(|_| Arc::ptr_eq(&handler.scheduler, &self.scheduler))
                 .cloned()
         };
-        self.own_position().cloned().or_else(|| HANDLER_STORE.try_with(of_handler).ok()?)
+        self.own_position().cloned().or_else(|| with_handler(of_handler)?)
     }
 
     pub(super) fn reads_locally(&self) -> bool {
@@ -164,7 +267,7 @@ impl LocalStore {
         let record = |handler: &Arc<Self>| {
             *handler.event_buffers.lock() = Some(streams.event_buffers(principal))
         };
-        let is_in_handler = HANDLER_STORE.try_with(record).is_ok();
+        let is_in_handler = with_handler(record).is_some();
         if principal == Some(APPLICATION_PRINCIPAL) && !is_in_handler {
             return streams.acquire_own(principal);
         }
@@ -173,7 +276,7 @@ impl LocalStore {
 
     /// Returns the memory for the events of the stream that the calling handler has last opened.
     pub fn event_buffers_of_handler() -> Option<EventBuffers> {
-        HANDLER_STORE.try_with(|handler| handler.event_buffers.lock().clone()).ok()?
+        with_handler(|handler| handler.event_buffers.lock().clone())?
     }
 
     pub(super) fn check_fence(&self, view: &State) -> Result<(), Problem> {
@@ -192,7 +295,12 @@ impl LocalStore {
 
     /// Runs `handler`, and counts its writes through any other local store as writes of this one.
     pub fn scope<F: Future>(self: Arc<Self>, handler: F) -> impl Future<Output = F::Output> {
-        HANDLER_STORE.scope(self, handler)
+        HANDLER_STORE.scope(HandlerStore(self), handler)
+    }
+
+    /// Like [`LocalStore::scope`], for `code` that does not wait.
+    pub(super) fn sync_scope<T>(self: Arc<Self>, code: impl FnOnce() -> T) -> T {
+        HANDLER_STORE.sync_scope(HandlerStore(self), code)
     }
 
     /// Returns whether any write through this store may have been applied.
@@ -211,7 +319,7 @@ impl LocalStore {
         kind: WriteKind,
         write: impl Future<Output = Result<Written, Problem>>,
     ) -> Result<Written, Problem> {
-        let handler = HANDLER_STORE.try_with(Arc::clone).ok();
+        let handler = with_handler(Arc::clone);
         let counts = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
         let count = if kind == WriteKind::ExactlyOnce { &counts.once } else { &counts.other };
         let writes = usize::from(kind != WriteKind::Validation);

@@ -31,6 +31,7 @@
 //! [`live`] runs a read-only closure again whenever its reads would have a conflict.
 //! [`once`] adds the record of an exactly-once request to a commit, and [`setup`] makes calls wait
 //! instead of fail while the application starts. [`position`] keeps local reads from going back in time.
+//! [`rights`] decides whom a store acts for, and [`web_sessions`] ends streams at a logout.
 //!
 //! # Known shortcomings
 //! All busy keys of a cluster take turns with each other. A closure that only reads runs twice if its
@@ -48,8 +49,10 @@ mod once;
 pub mod position;
 mod read;
 mod read_set;
+pub mod rights;
 pub mod scheduler;
 mod setup;
 mod view;
 mod watch;
+mod web_sessions;
 mod write;

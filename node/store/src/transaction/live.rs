@@ -7,6 +7,7 @@ use std::pin::pin;
 use futures_util::stream::{self, Stream, StreamExt};
 
 use crate::backend::{ReadSet, Run, Subscription, WirePosition};
+use crate::guard::guard_stream;
 use crate::transaction::Transaction;
 use crate::{Code, Error, Result, Store};
 
@@ -64,7 +65,8 @@ impl Store {
     /// An error of the first run is returned by this call. A later one is the last item of the stream.
     /// Besides those of `query` and of [any call](Store#errors):
     /// - [`Code::NoLeader`] if the node stops, or cannot confirm that it is up to date.
-    /// - [`Code::Unauthenticated`] or [`Code::Forbidden`] if the principal loses its access.
+    /// - [`Code::Unauthenticated`] or [`Code::Forbidden`] if the principal loses its access, and the
+    ///   former also if the web session of the request ends.
     /// - [`Code::Overloaded`] if the node has too many subscribers, or if one run takes five seconds.
     /// - [`Code::BodyTooLarge`] if a run reads more than 1,000 keys and lists, or 64 MiB.
     /// - [`Code::Internal`] if `query` writes or ignores a failed read, and on a remote store.
@@ -84,7 +86,8 @@ impl Store {
             let (result, reads) = Box::pin(run(&mut *subscription, &query)).await?.into_result();
             Ok(Some((result, (subscription, query, reads))))
         });
-        Ok(Box::pin(stream::iter([Ok(first)]).chain(later).fuse()))
+        let results = Box::pin(stream::iter([Ok(first)]).chain(later).fuse());
+        Ok(guard_stream(results, self.0.stream_guard()))
     }
 }
 

@@ -28,6 +28,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::backend::{Sharing, Subscription, WirePosition};
+use crate::guard::guard_stream;
 use crate::transaction::Transaction;
 use crate::transaction::live::{Evaluation, run};
 use crate::{Code, Error, Result, Store};
@@ -187,7 +188,8 @@ impl Store {
         let later = stream::try_unfold(subscriber, |mut subscriber| async move {
             Ok(Some((subscriber.next().await?, subscriber)))
         });
-        Ok(Box::pin(stream::iter([Ok(first)]).chain(later).fuse()))
+        let results = Box::pin(stream::iter([Ok(first)]).chain(later).fuse());
+        Ok(guard_stream(results, self.0.stream_guard()))
     }
 }
 

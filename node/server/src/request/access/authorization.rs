@@ -48,6 +48,11 @@ impl Authorization {
         self.is_application
     }
 
+    /// Returns whether both come from one authentication, and are for the same action.
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.identity, &other.identity) && self.action == other.action
+    }
+
     /// Returns the name of the principal, unless it is anonymous.
     pub fn principal_name(&self) -> Option<&str> {
         self.identity.principal.name()

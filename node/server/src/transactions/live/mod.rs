@@ -253,7 +253,7 @@ impl Drop for LocalSubscription {
 
 /// Returns a view that includes `revision`. Fails if the node is stopping, or can neither show that it
 /// is up to date nor reach a leader in time.
-async fn watched_view(caller: &Caller, revision: Option<u64>) -> Result<View, Problem> {
+pub(super) async fn watched_view(caller: &Caller, revision: Option<u64>) -> Result<View, Problem> {
     let store = caller.store().await?;
     if store.has_stopped_watchers() {
         return Err(Problem::stopped());

@@ -24,7 +24,7 @@ mod queue;
 pub(super) mod round;
 pub mod turns;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -44,6 +44,7 @@ use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 use crate::transactions::live::LiveQueries;
 use crate::transactions::once::RecordsInFlight;
+use crate::transactions::rights::RoleRuntime;
 use crate::transactions::scheduler::arbiter::{Arbiter, Speed};
 use crate::transactions::scheduler::busy_keys::BusyKeys;
 use crate::transactions::scheduler::queue::{Queue, Waiter};
@@ -77,6 +78,9 @@ pub struct Scheduler {
     arbiter: Arbiter,
     pub(super) once_records: RecordsInFlight,
     pub(super) live_queries: LiveQueries,
+    pub(super) role_runtime: RoleRuntime,
+    /// Whether the application has a `WebSessionStore`.
+    pub(super) has_web_sessions: AtomicBool,
     retries: IntCounter,
     pub(super) local_reads: IntCounter,
     /// The newest revision in the responses to this node's writes.
@@ -99,6 +103,8 @@ impl Scheduler {
             arbiter: Arbiter::default(),
             once_records: RecordsInFlight::default(),
             live_queries: LiveQueries::register(node)?,
+            role_runtime: RoleRuntime::default(),
+            has_web_sessions: AtomicBool::new(false),
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
             local_reads: counter(
                 &node.registry,
