@@ -70,18 +70,9 @@ async fn me(auth: AuthSession<Users>) -> Result<String, StatusCode> {
 }
 
 /// Sends the number of users as a server-sent event, and again when it changes, until the logout.
-async fn members(
-    store: Store,
-    auth: AuthSession<Users>,
-    Extension(session): Extension<Session>,
-) -> Result<Response> {
+async fn members(store: Store, auth: AuthSession<Users>) -> Result<Response> {
     auth.user().await.ok_or_else(|| Error::new(Code::Unauthenticated, "log in first"))?;
-    let session = session.id();
-    let counts = store.live(async move |tx| {
-        WebSessionStore::require(tx, session).await?;
-        tx.list(USERS).count().await
-    });
-    Ok(hearth::sse(counts.await?))
+    Ok(hearth::sse(store.live(async |tx| tx.list(USERS).count().await).await?))
 }
 
 // The rest tells axum-login where the users are.

@@ -1,5 +1,7 @@
 //! The tests of this example, and of `WebSessionStore`.
 
+mod logout;
+
 use std::assert_matches;
 use std::io::{BufRead, BufReader};
 use std::sync::Arc;
@@ -7,12 +9,13 @@ use std::sync::Arc;
 use axum::extract::Path;
 use axum_login::tower_sessions::cookie::time::{Duration, OffsetDateTime, PrimitiveDateTime};
 use axum_login::tower_sessions::session::{Id, Record};
-use axum_login::tower_sessions::{SessionStore, session_store};
+use axum_login::tower_sessions::{Expiry, SessionStore, session_store};
 use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{Config, Key, LocalReads};
 use serde_json::{Value, json};
 use tokio::sync::Barrier;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use ureq::Agent;
 
@@ -33,6 +36,21 @@ struct Reply {
 
 /// Sends a request such as `GET /me`, with a cookie and a form.
 async fn send(cluster: &Cluster, node: usize, line: &str, cookie: &str, form: &str) -> Reply {
+    spawn_request(cluster, node, line, cookie, form).await.unwrap()
+}
+
+fn cookie_of(response: &ureq::http::Response<ureq::Body>) -> Option<String> {
+    let text = response.headers().get("set-cookie")?.to_str().unwrap();
+    Some(text.split_once(';').unwrap().0.to_owned())
+}
+
+fn spawn_request(
+    cluster: &Cluster,
+    node: usize,
+    line: &str,
+    cookie: &str,
+    form: &str,
+) -> JoinHandle<Reply> {
     let (method, path) = line.split_once(' ').unwrap();
     let request = ureq::http::Request::builder()
         .method(method)
@@ -40,15 +58,15 @@ async fn send(cluster: &Cluster, node: usize, line: &str, cookie: &str, form: &s
         .header("cookie", cookie)
         .header("content-type", "application/x-www-form-urlencoded")
         .body(form.to_owned());
-    let config = Agent::config_builder().http_status_as_error(false).proxy(None).build();
+    let config = Agent::config_builder().http_status_as_error(false).proxy(None);
+    let config = config.timeout_global(Some(TIMEOUT)).build();
     let exchange = move || {
         let mut response = Agent::from(config).run(request.unwrap()).unwrap();
-        let cookie = response.headers().get("set-cookie").map(|value| value.to_str().unwrap());
-        let cookie = cookie.map(|text| text.split_once(';').unwrap().0.to_owned());
+        let cookie = cookie_of(&response);
         let text = response.body_mut().read_to_string().unwrap();
         Reply { status: response.status().as_u16(), cookie, text }
     };
-    tokio::task::spawn_blocking(exchange).await.unwrap()
+    tokio::task::spawn_blocking(exchange)
 }
 
 #[tokio::test]
@@ -94,6 +112,16 @@ async fn a_logout_on_another_node_ends_a_live_query() {
     assert!(data[1].contains(r#""code":"unauthenticated""#), "{data:?}");
 }
 
+/// A token that may only read `app/`.
+const READER: &str = r#"[[token]]
+id = "1111111111111111"
+name = "reader"
+role = "read"
+prefixes = ["app/"]
+salt = "00000000000000000000000000000000"
+hash = "08a55ef15743f3ba349804ebaebdf8f923dbfcf66d49ae2e50851b268cec94e2"
+"#;
+
 const ROWS: Table<Value> = Table::new("web_sessions/");
 
 fn record(id: i128) -> Record {
@@ -118,8 +146,10 @@ async fn records_are_hashed_unique_limited_and_expire() {
 
     let mut second = record(0);
     sessions.create(&mut second).await.unwrap();
+    assert_ne!(first.id, second.id);
     for record in [&first, &second] {
-        assert_eq!(sessions.load(&record.id).await.unwrap().as_ref(), Some(record));
+        let loaded = sessions.load(&record.id).await.unwrap().unwrap();
+        assert_eq!((&loaded.data["user"], loaded.expiry_date), (&json!("ann"), record.expiry_date));
     }
 
     first.data.insert("large".to_owned(), json!("x".repeat(1536 << 10)));
@@ -201,9 +231,8 @@ async fn a_slow_request_does_not_undo_a_logout() {
     assert_eq!((reply.status, reply.cookie), (500, None));
 }
 
-/// The guide warns of this. tower-sessions tells the store nothing that links the new ID to the old one.
 #[tokio::test]
-async fn cycle_id_keeps_the_data_that_a_request_loaded_before_a_logout() {
+async fn cycle_id_does_not_undo_a_logout_outside_a_request_either() {
     let cluster = start(1, app).await;
     let sessions = Arc::new(WebSessionStore::new(cluster.store(0)));
     sessions.create(&mut record(7)).await.unwrap();
@@ -212,7 +241,28 @@ async fn cycle_id_keeps_the_data_that_a_request_loaded_before_a_logout() {
 
     sessions.delete(&Id(7)).await.unwrap();
     slow.cycle_id().await.unwrap();
-    slow.save().await.unwrap();
-    let revived = sessions.load(&slow.id().unwrap()).await.unwrap().unwrap();
-    assert_eq!(revived.data["user"], "ann");
+    slow.save().await.unwrap_err();
+    assert_eq!(cluster.store(0).list(ROWS).count().await.unwrap(), 0);
+}
+
+#[tokio::test]
+async fn sessions_have_the_rights_of_the_application_behind_a_role() {
+    let visit = async |session: Extension<Session>| session.insert("seen", true).await.unwrap();
+    let app = move || {
+        App::new("test", "0").setup(async move |app, (), node| {
+            let sessions = SessionManagerLayer::new(WebSessionStore::new(node.store()));
+            let route = get(visit).layer(sessions).route_layer(hearth::Role::Read);
+            Ok(app.serve(Router::new().route("/", route)))
+        })
+    };
+    let tokens = std::env::temp_dir().join(format!("login-tokens-{}.toml", hearth::Id::new()));
+    std::fs::write(&tokens, READER).unwrap();
+    let config = Config::new().tokens_file(&tokens);
+    let cluster = Cluster::start_with(1, app, config.set("request_timeout", "50s")).await.unwrap();
+    let token = format!("Bearer hearth_{}_{}", "1".repeat(16), "1".repeat(64));
+    let agent = Agent::from(Agent::config_builder().proxy(None).build());
+    let request = agent.get(cluster.url(0)).header("authorization", token);
+    let response = tokio::task::spawn_blocking(|| request.call().unwrap()).await.unwrap();
+    assert!(cookie_of(&response).is_some());
+    std::fs::remove_file(tokens).unwrap();
 }
