@@ -6,6 +6,7 @@
 use std::any::Any;
 use std::collections::BTreeSet;
 use std::fmt;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,7 @@ use hearthdb_api::cluster::ClusterClock;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
+pub use crate::catalog::Catalog;
 pub use crate::error::UnloggedError;
 pub use crate::guard::StreamGuard;
 pub use crate::index::declaration::Declaration;
@@ -64,6 +66,12 @@ pub trait Backend: Any + Send + Sync {
     }
     /// Applies a write at most once, by resending it with a [`SequencedKey`].
     fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>>;
+    /// Returns a catalog on which a write can be conditional. Without one, a put must read its row.
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>>;
+    /// Returns whether a newer release of this program has started, as of the earlier reads.
+    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
     /// an error.
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>>;
@@ -252,6 +260,14 @@ pub trait Attempt: Send + Sync {
     fn list_memory(&self) -> Option<Box<dyn ListMemory>> {
         None
     }
+    /// See [`Backend::catalog`]. After a conflict, it must be a current one.
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>>;
+    /// Like [`Attempt::catalog`], but returns `None` instead of reading it.
+    fn cached_catalog(&self) -> Option<Arc<Catalog>>;
+    /// See [`Backend::is_older_release`].
+    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
     /// Reads the record of an exactly-once request. The commit then requires that there is none.
     fn once_record(&self, _: &OnceRequest) -> Result<Option<Bytes>> {
         let detail = "Once needs the store of a node, but this route has a remote one. Remove the \
@@ -317,6 +333,10 @@ pub struct Commit {
     pub enqueued: BTreeSet<String>,
     /// The record to store for the request of [`Attempt::once_record`].
     pub once_record: Option<Bytes>,
+    /// A catalog that must still be valid.
+    pub catalog: Option<Arc<Catalog>>,
+    /// Receives the revision of the commit.
+    pub revision: Option<Arc<AtomicU64>>,
 }
 
 /// A request to an exactly-once route.
@@ -399,9 +419,30 @@ pub enum Expiry {
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the fields are the arguments of the methods of Store")]
 pub enum Write {
-    Put { key: String, value: Bytes, expiry: Expiry, only_if: Option<Condition> },
-    Delete { key: String, only_if: Option<Condition> },
-    Add { key: String, by: i64, ttl_ms: Option<u64>, max: Option<i64> },
+    Put {
+        key: String,
+        value: Bytes,
+        expiry: Expiry,
+        only_if: Option<Condition>,
+    },
+    /// A put that has a conflict if `catalog` is out of date, or if `must_exist` and the key does not.
+    Overwrite {
+        key: String,
+        value: Bytes,
+        expiry: Expiry,
+        must_exist: bool,
+        catalog: Arc<Catalog>,
+    },
+    Delete {
+        key: String,
+        only_if: Option<Condition>,
+    },
+    Add {
+        key: String,
+        by: i64,
+        ttl_ms: Option<u64>,
+        max: Option<i64>,
+    },
 }
 
 /// A part of a transaction.

@@ -44,27 +44,31 @@ use crate::{Code, Error, Result, value};
 /// [`Error::key`] returns its key. [`List::stream`](crate::List::stream) continues after such errors.
 ///
 /// # Updates
-/// The top-level fields of a row are its *columns*. A put replaces the row and its TTL, unless its
-/// transaction has read the row. Then it is an *update*, which keeps the TTL, each column that `T` does
-/// not know, and the stored JSON of each column that has not changed. An old version of a program
-/// therefore does not erase the columns of a new one. A put with [`if_revision`](crate::Put::if_revision)
-/// keeps the same columns, but not the TTL.
+/// The top-level fields of a row are its *columns*. A put keeps the columns that `T` does not know, so an
+/// old release of a program does not erase those of a new one. Only [`Store::replace`](crate::Store::replace)
+/// and [`Transaction::replace`](crate::Transaction::replace) drop them.
 ///
-/// A changed column is stored exactly as it was given, like a `jsonb` in PostgreSQL. It loses the
-/// nested fields and variants that `T` does not know, and the process logs a warning. A column that
-/// contains a `#[serde(skip_deserializing)]` field always counts as changed. A value that is not a
-/// JSON object is one column.
+/// A put after a read in its transaction, or with [`if_revision`](crate::Put::if_revision), is an *update*.
+/// It keeps the TTL, every unknown column, and the stored JSON of each column that has not changed.
+/// Any other put removes the TTL, and learns of unknown columns from the catalog of the declared and imported
+/// tables. It reads the row only if the catalog lists one, or if a newer release has started.
 ///
-/// To drop unknown columns, use [`Transaction::replace`](crate::Transaction::replace).
+/// A changed column is stored exactly as it was given, like a `jsonb` in PostgreSQL. If it would lose a
+/// nested field or variant that `T` does not know, and a newer release has started, the write fails with
+/// [`Code::InvalidBody`]. A null field may go, and so may an element that the write removes from a list
+/// whose other elements stay as they are. A column that contains a `#[serde(skip_deserializing)]` field
+/// always counts as changed. A value that is not a JSON object is one column.
 pub struct Table<T, K = String> {
     prefix: Cow<'static, str>,
+    /// Whether [`Table::within`] has ended the prefix within a word.
+    is_ambiguous: bool,
     types: PhantomData<fn() -> (T, K)>,
 }
 
 impl<T, K> Table<T, K> {
     /// Returns the table of the keys that begin with `prefix`.
     pub const fn new(prefix: &'static str) -> Self {
-        Self { prefix: Cow::Borrowed(prefix), types: PhantomData }
+        Self { prefix: Cow::Borrowed(prefix), is_ambiguous: false, types: PhantomData }
     }
 
     /// Returns the key that consists of the prefix and `name`.
@@ -78,20 +82,39 @@ impl<T, K> Table<T, K> {
     /// Returns the part of this table whose names begin with `prefix`, such as the comments of one
     /// article. The names of its entries omit `prefix`.
     ///
-    /// The parts of a tuple must be equal, so `within("ann")` excludes `("anna", 1)`. If `K` is
-    /// `String`, any beginning matches, so include a separator: `within("ann/")`.
+    /// The parts of a tuple must be equal, so `within("ann")` excludes `("anna", 1)`.
+    ///
+    /// If `K` is `String`, `prefix` must include its separator: `within("ann/")`. A list, a watch or a delete
+    /// fails with [`Code::InvalidParameter`] if `prefix` ends with a letter or a digit, because it would
+    /// include the rows of `anna`. For any beginning, use [`Table::starts_with`].
     pub fn within<P: NamePrefix<K>>(&self, prefix: P) -> Table<T, P::Rest> {
         let mut text = self.prefix.to_string();
         prefix.append_prefix(&mut text);
-        Table { prefix: text.into(), types: PhantomData }
+        let last = text[self.prefix.len()..].chars().next_back();
+        let is_ambiguous = last.map_or(self.is_ambiguous, char::is_alphanumeric);
+        Table { prefix: text.into(), is_ambiguous, types: PhantomData }
     }
 
     pub(crate) fn prefix(&self) -> &str {
         &self.prefix
     }
 
+    /// Returns the prefix for a query.
     pub(crate) fn into_prefix(self) -> Result<String> {
+        self.check_unambiguous()?;
         validate("prefix", self.prefix)
+    }
+
+    pub(crate) fn check_unambiguous(&self) -> Result<()> {
+        if !self.is_ambiguous {
+            return Ok(());
+        }
+        let detail = format!(
+            "within: the prefix {:?} ends with a letter or a digit, so it would also match longer \
+             names. Include the separator, as in within(\"ann/\"), or use starts_with",
+            self.prefix
+        );
+        Err(Error::new(Code::InvalidParameter, detail).misuse())
     }
 }
 
@@ -136,7 +159,7 @@ impl<T, K> Key<T, K> {
 // Derived implementations would require the same traits of `T` and `K`.
 impl<T, K> Clone for Table<T, K> {
     fn clone(&self) -> Self {
-        Self { prefix: self.prefix.clone(), types: PhantomData }
+        Self { prefix: self.prefix.clone(), ..*self }
     }
 }
 

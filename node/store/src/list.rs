@@ -184,6 +184,13 @@ impl<T, K: Name, S, const IS_INDEX: bool> List<T, K, S, ByName<IS_INDEX>> {
 
 impl<T, K: Name, S, V> List<T, K, S, ByValue<V>> {
     /// Selects the entries whose indexed values are in a range, such as `10..20` or `since..`.
+    ///
+    /// As in SQL, `None` is not less than a value, so `..Some(3)` excludes it. To include it, write
+    /// `None..Some(3)`. The range `..` has no condition, and selects every entry.
+    ///
+    /// The list fails with [`Code::InvalidParameter`](crate::Code::InvalidParameter) if it would compare
+    /// enums, which sort by their names, or if bounds with several fields would enclose a `None` that the
+    /// upper bound does not admit. Select the leading fields with [`within`](crate::Index::within) then.
     pub fn range(self, values: impl Bounds<V, Value: Serialize>) -> Self {
         let narrow =
             |it: PageRequest| Ok(PageRequest { range: self.term.bounded(it.range, values)?, ..it });

@@ -3,6 +3,8 @@
 use std::marker::PhantomData;
 
 use crate::backend::KeyRange;
+use crate::name::validate;
+use crate::range::text_after_prefix;
 use crate::term::Term;
 use crate::{Result, Table};
 
@@ -36,6 +38,19 @@ pub(crate) struct Rows {
 impl<T, K, O> Selection<T, K, O> {
     pub(crate) fn new(rows: Result<Rows>) -> Self {
         Self { rows, entry: PhantomData, order: PhantomData }
+    }
+}
+
+impl<T> Table<T> {
+    /// Selects the rows whose names begin with `text`, like `LIKE 'ann%'` in SQL. The entries have their
+    /// whole names.
+    pub fn starts_with(&self, text: &str) -> Selection<T, String, ByName> {
+        let Selection { rows, .. } = Selection::from(self);
+        Selection::new(rows.and_then(|rows| {
+            let start = validate("prefix", format!("{}{text}", rows.table_prefix).into())?;
+            let end = text_after_prefix(&start);
+            Ok(Rows { range: KeyRange { start, end, ..rows.range }, ..rows })
+        }))
     }
 }
 

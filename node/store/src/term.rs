@@ -3,8 +3,9 @@
 use std::fmt::Display;
 use std::ops::{Bound, RangeBounds};
 
-use hearthdb_model::index::{Cast, Field, append_text_prefix};
+use hearthdb_model::index::{Cast, Field, PartType, append_text_prefix};
 use serde::Serialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use crate::backend::KeyRange;
@@ -71,11 +72,87 @@ impl Term {
             Bound::Excluded(value) => range.starting_at(above(value)?),
             Bound::Unbounded => range,
         };
-        Ok(match bounds.end_bound() {
+        let range = match bounds.end_bound() {
             Bound::Included(value) => range.before(above(value)?),
             Bound::Excluded(value) => range.before(self.complete(value)?),
             Bound::Unbounded => range,
+        };
+        let lower = self.tagged_parts(bounds.start_bound())?;
+        let upper = self.tagged_parts(bounds.end_bound())?;
+        let equal_parts =
+            lower.iter().zip(&upper).take_while(|(lower, upper)| lower == upper).count();
+        self.check_order(&lower, equal_parts)?;
+        self.check_order(&upper, equal_parts)?;
+        if let Bound::Included(end) | Bound::Excluded(end) = bounds.end_bound()
+            && upper.iter().skip(equal_parts + 1).any(|part| part.get("Some").is_some())
+        {
+            self.check_enclosed_none(&range, end, &upper, equal_parts)?;
+        }
+        Ok(match (lower.first(), upper.first()) {
+            (None, Some(first)) if !first.is_null() => {
+                let after_null = PartType::Boolean.first_characters().start;
+                range.starting_at(format!("{}{after_null}", self.text))
+            }
+            _ => range,
         })
+    }
+
+    /// Returns the [tagged](canonical::encode_tagged) JSON for each field of a bound.
+    fn tagged_parts<A: Serialize>(&self, bound: Bound<&A>) -> Result<Vec<Value>> {
+        let (Bound::Included(value) | Bound::Excluded(value)) = bound else {
+            return Ok(Vec::new());
+        };
+        let json = canonical::encode_tagged(value).map_err(invalid)?;
+        let mut value: Value = serde_json::from_str(&json).map_err(invalid)?;
+        Ok(match value.as_array_mut().filter(|_| self.fields_left.len() > 1) {
+            Some(parts) => std::mem::take(parts),
+            None => vec![value],
+        })
+    }
+
+    /// Fails if the range depends on the order of an enum. The first `equal_parts` are compared for equality.
+    fn check_order(&self, parts: &[Value], equal_parts: usize) -> Result<()> {
+        for (field, part) in self.fields_left.iter().zip(parts).skip(equal_parts) {
+            let Field { path, cast } = Field::new(field);
+            let variant = part.get("Some").unwrap_or(part).get("Variant");
+            if let (Some(variant), None | Some(Cast::Lower)) = (variant, cast) {
+                return Err(invalid(format!(
+                    "the bound {variant} of the field {path:?} is an enum, and an index sorts those by \
+                     name. List each variant with equal or within, or index an integer rank"
+                ))
+                .misuse());
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if `range` has rows that equal its upper bound `end` up to a field, and have `None` in that
+    /// one. They are in the middle of the range, so it cannot leave them out.
+    fn check_enclosed_none<A: Serialize>(
+        &self,
+        range: &KeyRange,
+        end: &A,
+        tagged: &[Value],
+        equal_parts: usize,
+    ) -> Result<()> {
+        let json = to_json(end)?;
+        let parts: Vec<&RawValue> = serde_json::from_str(&json).map_err(|_| wrong_length())?;
+        let mut term = self.clone();
+        for (position, (part, tagged)) in parts.iter().zip(tagged).enumerate() {
+            if position > equal_parts
+                && tagged.get("Some").is_some()
+                && range.contains(&term.clone().with_part(&())?.text)
+            {
+                let path = Field::new(self.fields_left[position]).path;
+                return Err(invalid(format!(
+                    "the range would include rows whose field {path:?} is None. Select the fields \
+                     before it with within, and pass range only that field"
+                ))
+                .misuse());
+            }
+            term = term.with_part(part)?;
+        }
+        Ok(())
     }
 }
 

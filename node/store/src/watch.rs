@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Changes, KeyRange};
 use crate::guard::guard_stream;
-use crate::name::{Name, decode_name};
+use crate::name::{Name, decode_name, validate};
 use crate::read::{continue_list, first_page};
 use crate::{Error, Event, Result, Store, Table};
 
@@ -20,7 +20,13 @@ impl Store {
     /// Watches a table. The result is a stream of [`Events`], with every change that is made on any
     /// node after this call has completed: in order, and without gaps or duplicates.
     pub fn watch<T, K>(&self, table: impl Into<Table<T, K>>) -> Watch<T, K> {
-        Watch { store: self.clone(), table: table.into(), after: None, has_current: false }
+        Watch {
+            store: self.clone(),
+            table: table.into(),
+            beginning: String::new(),
+            after: None,
+            has_current: false,
+        }
     }
 }
 
@@ -30,6 +36,8 @@ impl Store {
 pub struct Watch<T, K = String> {
     store: Store,
     table: Table<T, K>,
+    /// The beginning of the names.
+    beginning: String,
     after: Option<u64>,
     has_current: bool,
 }
@@ -47,6 +55,13 @@ impl<T, K> Watch<T, K> {
     /// its revision minus one, and expect the earlier events of that revision again.
     pub fn after(self, revision: u64) -> Self {
         Self { after: Some(revision), ..self }
+    }
+}
+
+impl<T> Watch<T> {
+    /// Watches only the names that begin with `text`. The events have their whole names.
+    pub fn starts_with(self, text: &str) -> Self {
+        Self { beginning: text.to_owned(), ..self }
     }
 }
 
@@ -97,6 +112,7 @@ impl<T: DeserializeOwned + Send + 'static, K: Name> IntoFuture for Watch<T, K> {
         Box::pin(async move {
             let prefix = self.table.into_prefix()?;
             let prefix_bytes = prefix.len();
+            let prefix = validate("prefix", (prefix + &self.beginning).into())?;
             let decode = move |event: Result<Event<Bytes>>| {
                 Ok(match event? {
                     Event::Put(entry) => Event::Put(entry.decode(prefix_bytes)?),

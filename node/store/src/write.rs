@@ -1,7 +1,9 @@
 //! Writes of one key.
 
 use std::borrow::Borrow;
+use std::mem::discriminant;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,10 +12,9 @@ use hearthdb_model::limits::TTL_MS_MAX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Condition, Expiry, Write, Written};
+use crate::backend::{Condition, Expiry, Progress, Write, Written};
 use crate::value::encode;
-use crate::value::loss::DroppedFields;
-use crate::value::update::EncodedRow;
+use crate::value::update::{DetachedRow, EncodedRow, merge};
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
 impl Store {
@@ -33,8 +34,8 @@ impl Store {
     /// Sets a key to a value of up to 1.5 MiB of JSON, and removes any earlier TTL. The result is
     /// the revision of the write, a `u64`.
     ///
-    /// This replaces the whole row, except with [`Put::if_revision`]. To change a part of it, use
-    /// [`Store::update`].
+    /// It keeps the columns that `T` does not know: see [`Table`](crate::Table#updates). To change a row
+    /// that you have read, use [`Store::update`] or [`Put::if_revision`].
     ///
     /// Fails with [`Code::InvalidBody`] if the value would not read back, such as a NaN.
     pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Put
@@ -42,9 +43,18 @@ impl Store {
         T: Borrow<V> + Serialize + DeserializeOwned,
         V: Serialize + ?Sized,
     {
-        let key = key.into().into_text();
-        let entry = key.and_then(|key| Ok((key, EncodedRow::new::<T, V>(value)?)));
-        Put { store: self.clone(), entry, expiry: Ok(Expiry::Never), only_if: Ok(None) }
+        let row = EncodedRow::new::<T, V>(value).map(|row| Row::Merged(row.detach(value).into()));
+        Put::new(self, key.into().into_text(), row)
+    }
+
+    /// Like [`Store::put`], but stores exactly `value`. Use it to remove a column or a nested field once
+    /// no running release of the application needs it.
+    pub fn replace<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> Put
+    where
+        T: Borrow<V> + DeserializeOwned,
+        V: Serialize + ?Sized,
+    {
+        Put::new(self, key.into().into_text(), encode::<T, V>(value).map(Row::Exact))
     }
 
     /// Deletes a key. The result is whether it existed, a `bool`.
@@ -75,6 +85,74 @@ impl Store {
             None => Ok(written),
             Some((key, condition)) => Err(conflict(&key, condition)),
         }
+    }
+
+    /// Stores exactly `value`, and returns the revision.
+    async fn put_json(
+        &self,
+        key: String,
+        value: Bytes,
+        expiry: Expiry,
+        only_if: Option<Condition>,
+    ) -> Result<u64> {
+        let write = |key| Write::Put { key, value, expiry, only_if };
+        Ok(self.write_key((key, only_if), write).await?.revision)
+    }
+
+    /// Puts `row` over the value that `key` has at `revision`.
+    async fn put_over_revision(
+        &self,
+        key: String,
+        row: Arc<DetachedRow>,
+        expiry: Expiry,
+        revision: u64,
+    ) -> Result<u64> {
+        let update = merge(&key, Some(self.read_revision(&key, revision).await?), &[row])?;
+        if let Some(loss) = &update.loss
+            && self.backend()?.is_older_release().await?
+        {
+            return Err(loss.refusal());
+        }
+        let only_if = Some(Condition::Revision(revision));
+        let result = self.put_json(key, update.json, expiry, only_if).await;
+        let is_refused = result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied);
+        if let Some(loss) = update.loss.filter(|_| !is_refused) {
+            loss.warn();
+        }
+        result
+    }
+
+    /// Puts `row` over any value. It reads that only if the catalog shows that it must.
+    async fn put_over_any(
+        &self,
+        key: String,
+        row: Arc<DetachedRow>,
+        expiry: Expiry,
+        must_exist: bool,
+    ) -> Result<u64> {
+        let catalog = self.backend()?.catalog().await?;
+        if let Some(catalog) = catalog.filter(|catalog| catalog.is_covered_by(&key, &row.row)) {
+            let value = row.row.json.clone();
+            let write = Write::Overwrite { key: key.clone(), value, expiry, must_exist, catalog };
+            let written = self.write(write).await?;
+            if !written.is_conflict {
+                return Ok(written.revision);
+            }
+        }
+        let revision = Arc::new(AtomicU64::new(0));
+        let reported = Arc::clone(&revision);
+        let progress = Progress { key: Some(key.clone()), ..Progress::start() };
+        let transaction = self.run(progress, async move |tx| {
+            let stored = tx.get_json(&key).await?;
+            if must_exist && stored.is_none() {
+                return Err(conflict(&key, Condition::Exists));
+            }
+            tx.put_over(&key, merge(&key, stored, &[row])?, expiry, reported);
+            Ok(())
+        });
+        // Boxed, so that it does not enlarge the future of every put.
+        Box::pin(transaction).await?;
+        Ok(revision.load(Ordering::Relaxed))
     }
 
     /// Returns the JSON that `key` has at `revision`. Fails with a conflict if it has another.
@@ -155,32 +233,50 @@ impl IntoFuture for Insert {
     }
 }
 
-/// A request from [`Store::put`]. It may have one condition. If that does not hold, it fails with an
-/// error that [`is_conflict`](Error::is_conflict).
+/// A request from [`Store::put`] or [`Store::replace`]. It may have one condition. If that does not hold, it
+/// fails with an error that [`is_conflict`](Error::is_conflict).
 #[derive(Debug)]
 #[must_use = "a request does nothing until it is awaited"]
 pub struct Put {
     store: Store,
-    entry: Result<(String, EncodedRow)>,
-    expiry: Result<Expiry>,
+    entry: Result<(String, Row)>,
+    expiry: Result<Option<Expiry>>,
     only_if: Result<Option<Condition>>,
 }
 
+#[derive(Debug)]
+enum Row {
+    Merged(Arc<DetachedRow>),
+    Exact(Bytes),
+}
+
 impl Put {
-    /// Makes the key expire after `ttl`, from 1 ms to 100 years.
-    pub fn ttl(self, ttl: Duration) -> Self {
-        let expiry = self.expiry.and_then(|earlier| match earlier {
-            Expiry::Keep => Err(Error::exclusive("keep_ttl and ttl")),
-            _ => ttl_ms(ttl).map(Expiry::TtlMs),
-        });
-        Self { expiry, ..self }
+    fn new(store: &Store, key: Result<String>, row: Result<Row>) -> Self {
+        let entry = key.and_then(|key| Ok((key, row?)));
+        Self { store: store.clone(), entry, expiry: Ok(None), only_if: Ok(None) }
     }
 
-    /// Keeps the time at which the key expires, if it has one.
+    /// Makes the key expire after `ttl`, from 1 ms to 100 years.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.with_expiry(ttl_ms(ttl).map(Expiry::TtlMs))
+    }
+
+    /// Keeps the time at which the key expires, even without [`Put::if_revision`].
     pub fn keep_ttl(self) -> Self {
-        let expiry = self.expiry.and_then(|earlier| match earlier {
-            Expiry::TtlMs(_) => Err(Error::exclusive("ttl and keep_ttl")),
-            _ => Ok(Expiry::Keep),
+        self.with_expiry(Ok(Expiry::Keep))
+    }
+
+    /// Removes the key's TTL, even with [`Put::if_revision`].
+    pub fn no_ttl(self) -> Self {
+        self.with_expiry(Ok(Expiry::Never))
+    }
+
+    fn with_expiry(self, new: Result<Expiry>) -> Self {
+        let expiry = self.expiry.and_then(|earlier| match (earlier, new?) {
+            (Some(earlier), new) if discriminant(&earlier) != discriminant(&new) => {
+                Err(Error::exclusive("ttl, keep_ttl and no_ttl"))
+            }
+            (_, new) => Ok(Some(new)),
         });
         Self { expiry, ..self }
     }
@@ -198,9 +294,7 @@ impl Put {
 
     /// Writes only if the key exists and has this [`revision`](crate::Entry::revision).
     ///
-    /// That proves a read, so the put is an [update](crate::Table#updates), which keeps the columns that
-    /// the type does not know. It reads the row again for that. Unlike in a transaction, it still removes
-    /// the TTL, unless you add [`Put::keep_ttl`].
+    /// That proves a read, so the put is an [update](crate::Table#updates), which also keeps the TTL.
     pub fn if_revision(self, revision: u64) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Revision(revision)), ..self }
     }
@@ -213,24 +307,23 @@ impl IntoFuture for Put {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let ((key, row), expiry, only_if) = (self.entry?, self.expiry?, self.only_if?);
-            let type_name = row.type_name;
-            let (value, lossy_column) = match only_if {
-                Some(Condition::Revision(revision)) => {
-                    let update = row.update(&self.store.read_revision(&key, revision).await?)?;
-                    (update.json, update.lossy_column)
+            let is_update = matches!(only_if, Some(Condition::Revision(_)));
+            let expiry = expiry.unwrap_or(if is_update { Expiry::Keep } else { Expiry::Never });
+            let store = self.store;
+            match (row, only_if) {
+                (Row::Exact(json), _) => store.put_json(key, json, expiry, only_if).await,
+                (Row::Merged(row), Some(Condition::Revision(revision))) => {
+                    store.put_over_revision(key, row, expiry, revision).await
                 }
-                _ => (row.json, None),
-            };
-            let loss =
-                lossy_column.map(|column| DroppedFields { key: key.clone(), column, type_name });
-            let write = |key| Write::Put { key, value, expiry, only_if };
-            let result = self.store.write_key((key, only_if), write).await;
-            let is_refused =
-                result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied);
-            if let Some(loss) = loss.filter(|_| !is_refused) {
-                loss.warn();
+                (Row::Merged(row), None | Some(Condition::Exists))
+                    if row.row.may_keep_fields(&key) =>
+                {
+                    store.put_over_any(key, row, expiry, only_if.is_some()).await
+                }
+                (Row::Merged(row), _) => {
+                    store.put_json(key, row.row.json.clone(), expiry, only_if).await
+                }
             }
-            Ok(result?.revision)
         })
     }
 }

@@ -7,6 +7,9 @@ pub const INTERNAL_KEY_PREFIX: &str = "\0hearth/";
 /// Prefix of the internal keys that hold the ID and the phase of each index, by name.
 pub const INDEX_PREFIX: &str = "\0hearth/indexes/";
 
+/// The builds of the application, in the order of their first start.
+pub const BUILDS_KEY: &str = "hearth/releases/builds";
+
 /// Prefix of the rows and the locks of queues. The last segment of a row's key is its job's ID.
 pub const QUEUE_PREFIX: &str = "hearth/queues/";
 /// While this key exists, all queues are paused.

@@ -30,6 +30,7 @@ use crate::liveness::{ProbedBody, SILENT};
 use crate::options::Options;
 use crate::retry::queues::RetryQueues;
 use crate::retry::{EndpointBackoff, FailureKind, RequestKind, RetryDecision};
+use crate::store::catalog::CatalogCache;
 
 /// Maximum time for which a write is retried after an attempt with an unknown outcome. This is half
 /// of the cluster's default retention time for idempotency keys.
@@ -60,6 +61,7 @@ pub struct Client {
     /// Sent with every write of keys or ages.
     pub(crate) fences: Vec<Fence>,
     pub(crate) retry_queues: Arc<RetryQueues>,
+    pub(crate) catalog: Arc<CatalogCache>,
 }
 
 impl fmt::Debug for Client {
@@ -132,7 +134,12 @@ impl Client {
         };
         let connections = endpoints.into_iter().map(|endpoint| shared.new_pool(endpoint));
         shared.endpoints = Arc::new(EndpointSet::new(connections.collect::<Result<_, _>>()?));
-        Ok(Self { shared: Arc::new(shared), fences: Vec::new(), retry_queues: Arc::default() })
+        Ok(Self {
+            shared: Arc::new(shared),
+            fences: Vec::new(),
+            retry_queues: Arc::default(),
+            catalog: Arc::default(),
+        })
     }
 
     /// Returns a client whose writes of keys and ages, including transactions and batches, fail

@@ -2,20 +2,21 @@
 //! The nodes keep no state for it, so each request may go to another one.
 
 use std::collections::HashSet;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures_util::future::BoxFuture;
 use hearthdb_api::cluster::ClusterClock;
 use hearthdb_api::encoding::Base64;
 use hearthdb_store::backend::{
-    self, Attempt, CONTENT_TYPE, Commit, CommitOutcome, Expiry, Operation, Page, PageRequest,
-    Progress, SequencedKey,
+    self, Attempt, CONTENT_TYPE, Catalog, Commit, CommitOutcome, Expiry, Operation, Page,
+    PageRequest, Progress, SequencedKey,
 };
 use tokio::task::JoinSet;
 
 use super::read_set::{detect_imports, has_revision, is_unchanged};
 use super::snapshot::Snapshot;
-use super::{Code, Error, RemoteStore, Result, parse_key, to_range};
+use super::{Code, Error, RemoteStore, Result, catalog, parse_key, to_range};
 use crate::retry::queues::Turn;
 use crate::txn::{Op, Txn};
 
@@ -60,6 +61,14 @@ impl Attempt for RemoteAttempt {
         Box::pin(run_read(Arc::clone(&self.snapshot).list(request)))
     }
 
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>> {
+        Box::pin(self.store.load_catalog())
+    }
+
+    fn cached_catalog(&self) -> Option<Arc<Catalog>> {
+        self.store.0.catalog.get()
+    }
+
     fn cluster_clock(&self) -> BoxFuture<'_, Result<ClusterClock>> {
         Box::pin(async move { Ok(self.store.0.read("/v1/cluster/clock").await?) })
     }
@@ -68,7 +77,7 @@ impl Attempt for RemoteAttempt {
         false
     }
 
-    fn commit(self: Box<Self>, commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {
+    fn commit(self: Box<Self>, mut commit: Commit) -> BoxFuture<'static, Result<CommitOutcome>> {
         Box::pin(async move {
             let client = &self.store.0;
             let keys = commit.reads.keys.iter().map(|(key, _)| key);
@@ -80,12 +89,30 @@ impl Attempt for RemoteAttempt {
                 return Ok(CommitOutcome::Busy(Some(key.clone())));
             }
             let revision = self.snapshot.revision().await;
+            let catalog = commit.catalog.take();
+            let reported_revision = commit.revision.take();
             let mut txn = self.to_txn(commit, revision);
             detect_imports(&mut txn.conditions, revision);
+            txn.conditions.extend(catalog.as_deref().map(catalog::condition));
             let sequenced = SequencedKey::acquire();
             let idempotency_key = parse_key(sequenced.as_str())?;
-            let response = client.txn(&txn, Some(&idempotency_key)).await?;
-            Ok(if response.succeeded { CommitOutcome::Committed } else { CommitOutcome::Conflict })
+            match client.txn(&txn, Some(&idempotency_key)).await {
+                Ok(response) if response.succeeded => {
+                    if let Some(revision) = reported_revision {
+                        revision.store(response.revision, Ordering::Relaxed);
+                    }
+                    return Ok(CommitOutcome::Committed);
+                }
+                Ok(_) => {}
+                // The principal may have lost only the right to read the catalog.
+                Err(error)
+                    if error.has_code(Code::Forbidden) && catalog.is_some() && self.is_first => {}
+                Err(error) => return Err(error.into()),
+            }
+            if catalog.is_some() {
+                client.catalog.clear();
+            }
+            Ok(CommitOutcome::Conflict)
         })
     }
 }
@@ -95,25 +122,36 @@ impl RemoteAttempt {
         let backend::ReadSet { keys, ranges } = reads;
         let keys = keys.into_iter().map(|(key, revision)| has_revision(key, revision));
         let ranges = ranges.into_iter().map(|(range, count)| is_unchanged(range, revision, count));
-        let then = operations.into_iter().map(|operation| match operation {
-            Operation::Put { key, value, expiry } => Op::Put {
-                keep_expiry: expiry == Expiry::Keep && !self.without_expiry().contains(&key),
-                key,
-                value: Some(Base64(value)),
-                text: None,
-                content_type: Some(CONTENT_TYPE.to_owned()),
-                ttl: if let Expiry::TtlMs(ms) = expiry { Some(format!("{ms}ms")) } else { None },
-                session: None,
-            },
-            Operation::Delete { key } => Op::Delete { key },
-            Operation::Add { key, by } => Op::add(key, by),
-            Operation::DeleteRange(range) => Op::DeleteRange(to_range(range)),
+        let then = operations.into_iter().map(|mut operation| {
+            if let Operation::Put { key, expiry: expiry @ Expiry::Keep, .. } = &mut operation
+                && self.without_expiry().contains(key)
+            {
+                *expiry = Expiry::Never;
+            }
+            to_op(operation)
         });
         Txn { conditions: keys.chain(ranges).collect(), then: then.collect(), or_else: Vec::new() }
     }
 
     fn without_expiry(&self) -> MutexGuard<'_, HashSet<String>> {
         self.without_expiry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+pub(super) fn to_op(operation: Operation) -> Op {
+    match operation {
+        Operation::Put { key, value, expiry } => Op::Put {
+            keep_expiry: expiry == Expiry::Keep,
+            key,
+            value: Some(Base64(value)),
+            text: None,
+            content_type: Some(CONTENT_TYPE.to_owned()),
+            ttl: if let Expiry::TtlMs(ms) = expiry { Some(format!("{ms}ms")) } else { None },
+            session: None,
+        },
+        Operation::Delete { key } => Op::Delete { key },
+        Operation::Add { key, by } => Op::add(key, by),
+        Operation::DeleteRange(range) => Op::DeleteRange(to_range(range)),
     }
 }
 

@@ -15,6 +15,7 @@
 //! ```
 
 mod attempt;
+pub(crate) mod catalog;
 mod error;
 mod read_set;
 mod snapshot;
@@ -28,8 +29,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use hearthdb_store::backend::{
-    self, Attempt, Backend, CONTENT_TYPE, Changes, Expiry, KeyRange, Page, PageRequest, Progress,
-    Projection, SequencedKey, Write, Written,
+    self, Attempt, Backend, CONTENT_TYPE, Catalog, Changes, Expiry, KeyRange, Operation, Page,
+    PageRequest, Progress, Projection, SequencedKey, Write, Written,
 };
 pub use hearthdb_store::{
     Add, Argument, Blob, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error,
@@ -56,6 +57,8 @@ impl Client {
     /// costs one more request, so that a transaction that only reads also fails with
     /// [`Code::LockLost`]. Transactions that conflict on a key take turns, so a busy key commits
     /// once per two round trips.
+    ///
+    /// The first put of a struct also reads the catalog. If the credentials may not, every such put reads its row.
     ///
     /// An index can be read only at the current revision. Its query therefore restarts the closure
     /// if an earlier read has changed, even if the closure writes nothing. After 1,000 reads of
@@ -94,6 +97,10 @@ impl Backend for RemoteStore {
                 written => Ok(written?),
             }
         })
+    }
+
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>> {
+        Box::pin(self.load_catalog())
     }
 
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
@@ -173,6 +180,27 @@ impl RemoteStore {
                 Written {
                     revision: self.0.kv_put(&key, value, &options).await?.revision,
                     ..written
+                }
+            }
+            Write::Overwrite { key, value, expiry, must_exist, catalog } => {
+                let mut conditions = vec![catalog::condition(&catalog)];
+                conditions.extend(must_exist.then(|| txn::Condition {
+                    key: key.clone(),
+                    exists: Some(true),
+                    ..txn::Condition::default()
+                }));
+                let then = vec![attempt::to_op(Operation::Put { key, value, expiry })];
+                let txn = txn::Txn { conditions, then, or_else: Vec::new() };
+                match self.0.txn(&txn, idempotency_key.as_ref()).await {
+                    Ok(response) if response.succeeded => {
+                        Written { revision: response.revision, ..written }
+                    }
+                    Err(error) if !error.has_code(Code::Forbidden) => return Err(error),
+                    // The principal may have lost only the right to read the catalog.
+                    _ => {
+                        self.0.catalog.clear();
+                        Written { is_conflict: true, ..written }
+                    }
                 }
             }
             Write::Delete { key, only_if } => {

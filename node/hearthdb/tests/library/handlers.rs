@@ -20,7 +20,7 @@ pub async fn write(store: Store, Path(key): Path<String>, value: String) -> Resu
 }
 
 pub async fn feed(store: Store, Path(prefix): Path<String>) -> Result<Body> {
-    let events = store.watch(VALUES.within(prefix)).with_current().await?;
+    let events = store.watch(VALUES).starts_with(&prefix).with_current().await?;
     Ok(Body::from_stream(events.map_ok(|event| format!("{event:?}\n"))))
 }
 

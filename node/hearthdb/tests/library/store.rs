@@ -124,8 +124,8 @@ async fn lists(store: Store) -> Result<()> {
     let teens = || store.list(NUMBERS).range("0013".."0020");
     assert_eq!(teens().reverse().offset(1).limit(2).names().await?, ["0018", "0017"]);
     assert_eq!(teens().after("0014").offset(2).count().await?, 3);
-    let part = store.list(NUMBERS.within("109")).local().await?;
-    assert_eq!((part.len(), &*part[3].name, part[3].value), (10, "3", 1093));
+    let part = store.list(NUMBERS.starts_with("109")).local().await?;
+    assert_eq!((part.len(), &*part[3].name, part[3].value), (10, "1093", 1093));
 
     // The second page does not see a later write.
     let mut entries = store.list(NUMBERS).stream();
@@ -198,5 +198,39 @@ async fn invalid_input(store: Store) -> Result<()> {
         assert_fails(contradictory, Code::InvalidParameter, "cannot be combined");
     }
     assert_eq!(store.list(any).count().await?, 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_query_refuses_a_text_prefix_that_ends_within_a_word() -> Result<()> {
+    const NOTES: Table<u8> = Table::new("notes/");
+    let cluster = crate::start(1, crate::empty_app, &[]).await;
+    let store = cluster.store(0);
+    for name in ["1/a", "12/a", "ann/a", "anna/a", "anné/a", "ano/a"] {
+        store.put(NOTES.key(name), &0).await?;
+    }
+    for part in [NOTES.within(1), NOTES.within("anné"), NOTES.within("ann").within("")] {
+        for refused in [
+            store.list(&part).await.map(drop),
+            store.list(&part).count().await.map(drop),
+            store.list(&part).delete().await.map(drop),
+            store.list(part.starts_with("/")).await.map(drop),
+            store.watch(&part).await.map(drop),
+            store.transact(async |tx| tx.delete_range(&part, ..).await).await.map(drop),
+        ] {
+            assert_fails(refused, Code::InvalidParameter, r#"within("ann/"), or use starts_with"#);
+        }
+    }
+    assert!(store.get(NOTES.within("ann").key("a/a")).await?.is_some());
+    assert_eq!(store.list(NOTES.within("ann").within("/")).names().await?, ["a"]);
+
+    let similar = || store.list(NOTES.starts_with("ann"));
+    assert_eq!(similar().names().await?, ["ann/a", "anna/a", "anné/a"]);
+    assert_eq!(similar().after("anna/a").names().await?, ["anné/a"]);
+    assert_eq!(store.list(NOTES.starts_with("")).count().await?, 6);
+    let mut events = store.watch(NOTES).starts_with("anna").with_current().await?;
+    let first = events.next().await.unwrap()?;
+    assert!(matches!(first, Event::Put(entry) if entry.name == "anna/a"));
+    assert!(matches!(events.next().await.unwrap()?, Event::Synced { .. }));
     Ok(())
 }

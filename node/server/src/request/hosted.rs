@@ -1,8 +1,9 @@
 //! The part of a node's state that belongs to its application.
 
-use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
+use hearthdb_store::backend::Catalog;
 use hearthdb_store::schema::TableDeclaration;
 use parking_lot::RwLock;
 use prometheus::Registry;
@@ -14,6 +15,22 @@ use crate::status::jobs::Jobs;
 use crate::status::search_indexes::SearchIndexes;
 use crate::status::table_scans::TableScans;
 
+/// Returns whether this node runs the newest release, given the value of `hearth/releases/builds`.
+pub type ReleaseTest = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
+/// The last read of the catalog and of `hearth/releases/builds`.
+#[derive(Clone)]
+pub(crate) struct CachedCatalog {
+    /// `None` if it is too large.
+    pub(crate) catalog: Option<Arc<Catalog>>,
+    pub(crate) is_older_release: bool,
+    /// The revision of `hearth/releases/builds`, or 0 if that did not exist.
+    pub(crate) builds_revision: u64,
+    /// The revision of the read, and the number of entries in the catalog.
+    pub(crate) revision: u64,
+    pub(crate) tables: u64,
+}
+
 /// The application on this node.
 pub struct HostedApplication {
     /// The runtime of its handlers and jobs.
@@ -23,6 +40,9 @@ pub struct HostedApplication {
     pub health: ApplicationHealth,
     /// Its tables, whose Rust types check the rows that an operator writes.
     pub tables: RwLock<Vec<TableDeclaration>>,
+    pub(crate) catalog: RwLock<Option<CachedCatalog>>,
+    /// Set before the application uses the store.
+    pub is_newest_release: OnceLock<ReleaseTest>,
     pub indexes: DeclaredIndexes,
     pub table_scans: TableScans,
     pub search_indexes: SearchIndexes,
@@ -36,6 +56,8 @@ impl HostedApplication {
         Ok(Self {
             runtime,
             tables: RwLock::default(),
+            catalog: RwLock::default(),
+            is_newest_release: OnceLock::new(),
             is_setting_up: AtomicBool::new(false),
             health: ApplicationHealth::register(registry)?,
             indexes: DeclaredIndexes::default(),

@@ -9,8 +9,9 @@ use hearthdb_api::cluster::ClusterClock;
 use hearthdb_monitoring::traces;
 use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
-    Attempt, Backend, Changes, Commit, CommitOutcome, ListMemory, OnceRequest, Page, PageRequest,
-    Progress, ReadSet, Run, Sharing, StreamGuard, Subscription, Turn, UnnamedEntry, Write, Written,
+    Attempt, Backend, Catalog, Changes, Commit, CommitOutcome, ListMemory, OnceRequest, Page,
+    PageRequest, Progress, ReadSet, Run, Sharing, StreamGuard, Subscription, Turn, UnnamedEntry,
+    Write, Written,
 };
 use hearthdb_store::{Entry, Error, Result};
 use tracing::Span;
@@ -19,7 +20,7 @@ use crate::status::jobs;
 use crate::transactions::attempt::LocalAttempt;
 use crate::transactions::live::LocalSubscription;
 use crate::transactions::local_store::LocalStore;
-use crate::transactions::{commit, confirm, once};
+use crate::transactions::{catalog, commit, confirm, once};
 
 impl Backend for LocalStore {
     fn get(&self, key: String, is_local: bool) -> BoxFuture<'_, Result<Option<Entry<Bytes>>>> {
@@ -42,6 +43,24 @@ impl Backend for LocalStore {
         Box::pin(
             async move { Ok(self.substitute()?.as_deref().unwrap_or(self).write(write).await?) },
         )
+    }
+
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>> {
+        Box::pin(async move {
+            let caller = self.substitute()?.as_deref().unwrap_or(self).caller().await?;
+            // A write needs no state, and the transaction that replaces it waits for one.
+            let view = caller.node.store.get().and_then(|store| store.unchecked_view().ok());
+            let Some(view) = view else { return Ok(None) };
+            Ok(catalog::current(&caller, &view).await?)
+        })
+    }
+
+    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move {
+            let caller = self.caller().await?;
+            let view = self.current_view(&caller).await?;
+            Ok(catalog::is_older_release(&caller, &view).await?)
+        })
     }
 
     fn watch(&self, prefix: String, after: Option<u64>) -> BoxFuture<'_, Result<Changes>> {
@@ -137,6 +156,18 @@ impl Attempt for LocalAttempt {
 
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         Box::pin(async move { Ok(self.get_job_row(key).await?) })
+    }
+
+    fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>> {
+        Box::pin(async move { Ok(catalog::current(&self.caller, &self.view).await?) })
+    }
+
+    fn cached_catalog(&self) -> Option<Arc<Catalog>> {
+        catalog::cached(&self.caller, &self.view)
+    }
+
+    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(catalog::is_older_release(&self.caller, &self.view).await?) })
     }
 
     fn snapshot_revoked(&self) -> BoxFuture<'_, Error> {

@@ -19,7 +19,7 @@ use crate::transactions::local_store::WriteKind;
 use crate::transactions::read_set::{read_keys_of, to_conditions};
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::view::Freshness;
-use crate::transactions::{once, setup};
+use crate::transactions::{catalog, once, setup};
 
 /// With this ratio of their costs, a commit is a bulk request for its reads from about 1,000 on.
 const READS_PER_WRITE: usize = 8;
@@ -131,7 +131,7 @@ fn puts(commit: &Commit) -> impl Iterator<Item = (&str, &[u8])> {
 
 async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Problem> {
     let cost = cost(&commit);
-    let Commit { reads, operations, once_record, .. } = commit;
+    let Commit { reads, operations, once_record, catalog, revision, .. } = commit;
     let LocalAttempt { store, caller, view, slot, permit, once_key, .. } = attempt;
     let kind = match (&once_record, operations.is_empty()) {
         (Some(_), _) => WriteKind::ExactlyOnce,
@@ -144,6 +144,7 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         then: operations.into_iter().map(to_txn_op).collect(),
         or_else: Vec::new(),
     };
+    txn.conditions.extend(catalog.as_deref().map(catalog::condition));
     let level = view.feature_level();
     drop((view, permit));
     caller.pace(cost).await?;
@@ -155,7 +156,12 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     check_txn_size(&txn, level)?;
     match store.send(caller, Op::Txn(txn), kind, slot, read_keys).await {
         Ok(written) if written.is_conflict => Ok(CommitOutcome::Conflict),
-        Ok(_) => Ok(CommitOutcome::Committed),
+        Ok(written) => {
+            if let Some(revision) = revision {
+                revision.store(written.revision, Ordering::Relaxed);
+            }
+            Ok(CommitOutcome::Committed)
+        }
         // The record keeps a repetition of the request from being applied again.
         Err(problem)
             if kind == WriteKind::ExactlyOnce && problem.code() == Code::OutcomeUnknown =>

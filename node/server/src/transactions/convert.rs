@@ -17,6 +17,7 @@ use hearthdb_store::backend::{
 };
 
 use crate::request::problem::{Code, Problem};
+use crate::transactions::catalog;
 
 /// A page ends with the entry that makes it reach this size. A stream keeps its page without a
 /// reservation, so this is less than for the HTTP API.
@@ -88,6 +89,15 @@ pub(super) fn to_op(write: Write) -> Op {
                 expiry,
                 only_if,
             }
+        }
+        Write::Overwrite { key, value, expiry, must_exist, catalog } => {
+            let mut conditions = vec![catalog::condition(&catalog)];
+            conditions.extend(must_exist.then(|| hearthdb_state::command::op::Condition {
+                key: key.as_str().into(),
+                predicate: Predicate::Precondition(Precondition::Exists),
+            }));
+            let then = vec![to_txn_op(Operation::Put { key, value, expiry })];
+            Op::Txn(Txn { conditions, then, or_else: Vec::new() })
         }
         Write::Delete { key, only_if } => {
             Op::Delete { key: key.into(), only_if: Vec::from_iter(only_if.map(precondition)) }

@@ -28,6 +28,7 @@
 //! # The other modules
 //! Every call of a `Store` enters at [`backend`], on a [`local_store`]. Those outside a transaction go
 //! to [`read`], [`write`](mod@write) and [`watch`], and [`convert`] translates their arguments.
+//! The [`catalog`] tells a put whether it must read its row.
 //! [`live`] runs a read-only closure again whenever its reads would have a conflict.
 //! [`once`] adds the record of an exactly-once request to a commit, and [`setup`] makes calls wait
 //! instead of fail while the application starts. [`position`] keeps local reads from going back in time.
@@ -39,6 +40,7 @@
 
 mod attempt;
 mod backend;
+mod catalog;
 mod commit;
 mod confirm;
 mod convert;

@@ -25,10 +25,13 @@ impl LocalStore {
     pub(super) async fn write(&self, write: Write) -> Result<Written, Problem> {
         let caller = self.caller().await?;
         let node = &caller.node;
-        let (Write::Put { key, .. } | Write::Delete { key, .. } | Write::Add { key, .. }) = &write;
+        let (Write::Put { key, .. }
+        | Write::Overwrite { key, .. }
+        | Write::Delete { key, .. }
+        | Write::Add { key, .. }) = &write;
         // As in the HTTP API, a write needs both permissions, because its result reveals data.
         caller.authorize_update("key", &KeyRange::single(key)).await?;
-        if let Write::Put { value, .. } = &write {
+        if let Write::Put { value, .. } | Write::Overwrite { value, .. } = &write {
             let store = caller.store().await?;
             if node.hosted.indexes.check_put(store, key, value).is_err() {
                 setup::wait_for_indexes(node).await;

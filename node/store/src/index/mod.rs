@@ -52,7 +52,8 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// # Fields
 /// A field is named as in the stored JSON, and a dot selects a nested one: `"address.city"`. It must
 /// be a string, an integer, a boolean or null in JSON, as are an [`Id`](crate::Id), an enum without
-/// data, and a newtype or `Option` of these. Strings sort by their bytes, and so do enums.
+/// data, and a newtype or `Option` of these. Strings sort by their bytes. Enums sort by their names, so they
+/// cannot be the bound of a [range](crate::List::range).
 ///
 /// Other types need a cast, as in `"created::time"`. It applies to rows and to queries.
 ///
@@ -63,7 +64,7 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// | `::lower` | strings | ignores the case of ASCII letters only |
 ///
 /// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. In
-/// later fields, `None` sorts first, and the row is never a duplicate.
+/// later fields, `None` sorts first, a range includes it only as its bound, and the row is never a duplicate.
 ///
 /// # Errors
 /// A query fails with [`Code::IndexUnavailable`] unless the index has been declared and built. A write
@@ -124,6 +125,7 @@ impl<T, K, V> Index<T, K, V> {
     /// Selects the positions that begin with `prefix`.
     fn select<O>(&self, prefix: impl FnOnce(&Term) -> Result<String>) -> Selection<T, K, O> {
         Selection::new(self.term.clone().and_then(|term| {
+            self.table.check_unambiguous()?;
             let definition = self.definition().map_err(|it| Error::new(Code::Internal, it))?;
             let range = KeyRange::prefix(validate("index query", prefix(&term)?.into())?);
             let range = KeyRange { index: Some(definition.name().to_owned()), ..range };

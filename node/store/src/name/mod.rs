@@ -96,7 +96,7 @@ pub trait ToName<K> {
 }
 
 /// The beginning of a [`Name`] of the type `K`, for [`Table::within`](crate::Table::within): the
-/// first part of a tuple, a tuple of its leading parts, or the beginning of a `String`.
+/// first part of a tuple, a tuple of its leading parts, or the beginning of a `String` with its separator.
 #[diagnostic::on_unimplemented(
     message = "a name of the type `{K}` does not begin with `{Self}`",
     note = "pass the first part, or a tuple of the leading parts. For a whole name, use `key`"

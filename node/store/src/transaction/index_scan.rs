@@ -54,17 +54,6 @@ impl IndexOverlay {
         Ok(index_position(&self.index, key, json)?.filter(|position| range.contains(position)))
     }
 
-    /// Returns the rows that the transaction has put into `range`, by position.
-    fn puts(&self, range: &KeyRange) -> Result<BTreeMap<String, Row<'_>>> {
-        let mut rows = BTreeMap::new();
-        for (key, change) in &self.table.changes {
-            if let Change::Put(json, _) = change {
-                rows.extend(self.position(range, key, json)?.zip(Some(Row::Put(key, change))));
-            }
-        }
-        Ok(rows)
-    }
-
     fn is_unwritten(&self, key: &str) -> bool {
         self.table.parts.iter().any(|part| part.contains(key))
             && self.table.changes.binary_search_by(|(other, _)| other.as_str().cmp(key)).is_err()
@@ -76,6 +65,25 @@ impl Transaction {
         let keys = KeyRange::prefix(index.prefix().to_owned());
         let table = self.overlay(&keys)?;
         Ok(IndexOverlay { has_range_delete: table.parts != [keys], index, table })
+    }
+
+    /// Returns the rows that the transaction has put into `range`, by position.
+    async fn put_rows<'a>(
+        &self,
+        overlay: &'a IndexOverlay,
+        range: &KeyRange,
+    ) -> Result<BTreeMap<String, Row<'a>>> {
+        let mut rows = BTreeMap::new();
+        for (key, change) in &overlay.table.changes {
+            if let Change::Put(json, _) = change {
+                rows.extend(overlay.position(range, key, json)?.zip(Some(Row::Put(key, change))));
+            } else if let Change::Merge(..) = change
+                && let Some(row) = change.clone().apply(key, self.snapshot.get(key).await?)?
+            {
+                rows.extend(overlay.position(range, key, &row.value)?.zip(Some(Row::Stored(row))));
+            }
+        }
+        Ok(rows)
     }
 
     pub(super) async fn count_index(&self, index: IndexDefinition, range: KeyRange) -> Result<u64> {
@@ -93,7 +101,7 @@ impl Transaction {
                 count -= u64::from(overlay.position(&range, key, &old.value)?.is_some());
             }
         }
-        Ok(count + overlay.puts(&range)?.len() as u64)
+        Ok(count + self.put_rows(&overlay, &range).await?.len() as u64)
     }
 
     pub(super) async fn scan_index(
@@ -111,7 +119,7 @@ impl Transaction {
             return entries.into_iter().map(|entry| to_row(&overlay.index, entry)).collect();
         }
         let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
-        let mut rows = overlay.puts(&range)?;
+        let mut rows = self.put_rows(overlay, &range).await?;
         rows.extend(self.unwritten_rows(overlay, &request, offset.saturating_add(limit)).await?);
         let (mut rows, mut entries) = (Vec::from_iter(rows.into_values()), Vec::new());
         if request.is_reverse {

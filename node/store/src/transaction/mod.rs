@@ -10,30 +10,24 @@ pub(crate) mod index_scan;
 mod job_request;
 pub(crate) mod live;
 mod once;
+pub(crate) mod puts;
 pub(crate) mod run;
 mod scan;
 pub(crate) mod shared_query;
 mod snapshot;
 mod write_set;
 
-use std::any::type_name;
-use std::borrow::Borrow;
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Expiry, KeyRange};
+use crate::backend::KeyRange;
 use crate::name::bounded;
 use crate::transaction::snapshot::Snapshot;
 use crate::transaction::write_set::{Change, WriteSet};
-use crate::value::loss::DroppedFields;
-use crate::value::update::update;
-use crate::value::{decode, encode};
-use crate::write::ttl_ms;
+use crate::value::decode;
 use crate::{Bounds, Key, List, Name, Result, Selection, Table, ToName};
 
 /// The store as the closure of [`Store::transact`](crate::Store::transact) sees it: one snapshot,
@@ -74,57 +68,6 @@ impl Transaction {
         List::new(self, rows.into())
     }
 
-    /// Adds a row, like `INSERT` in SQL. This counts as one read and one write.
-    ///
-    /// The whole transaction fails with [`Code::Duplicate`](crate::Code::Duplicate) if the key exists at
-    /// this point, after the closure's earlier writes and deletes. As with a unique index, match the
-    /// result of [`Store::transact`](crate::Store::transact). To do something else instead, get the key first.
-    pub fn insert<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
-    where
-        T: Borrow<V> + DeserializeOwned,
-        V: Serialize + ?Sized,
-    {
-        let key = key.into().into_text();
-        let json = encode::<T, V>(value);
-        self.write(|writes| writes.insert(key.clone()?, json?));
-        TransactionPut { tx: self, key: key.unwrap_or_default(), previous_expiry: Expiry::Never }
-    }
-
-    /// Sets a key. Like [`Store::put`](crate::Store::put), this replaces the row and its TTL, unless
-    /// the transaction has read the row.
-    ///
-    /// After a read, it is an update: it keeps the TTL, the columns that `T` does not know, and those
-    /// that have not changed. See [`Table`](Table#updates).
-    pub fn put<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
-    where
-        T: Borrow<V> + Serialize + DeserializeOwned,
-        V: Serialize + ?Sized,
-    {
-        let key = key.into();
-        let Some(stored) = self.value_to_update(key.as_str()) else {
-            return self.replace(key, value);
-        };
-        let json = update::<T, V>(&stored, value).map(|update| {
-            if let Some(column) = update.lossy_column {
-                let loss =
-                    DroppedFields { key: key.to_string(), column, type_name: type_name::<T>() };
-                self.writes.lock().loss.get_or_insert(loss);
-            }
-            update.json
-        });
-        self.put_json(key.into_text(), json)
-    }
-
-    /// Like [`Transaction::put`], but an update keeps only the TTL. Use it to remove a column once no
-    /// running version of the application needs it.
-    pub fn replace<T, K, V>(&self, key: impl Into<Key<T, K>>, value: &V) -> TransactionPut<'_>
-    where
-        T: Borrow<V> + DeserializeOwned,
-        V: Serialize + ?Sized,
-    {
-        self.put_json(key.into().into_text(), encode::<T, V>(value))
-    }
-
     /// Deletes a key, if it exists.
     pub fn delete<T, K>(&self, key: impl Into<Key<T, K>>) {
         let key = key.into().into_text();
@@ -160,6 +103,8 @@ impl Transaction {
         let inserted = self.writes.lock().take_inserted();
         let result = self.snapshot.require_absent(inserted).await;
         self.write(|_| result);
+        let result = self.complete_puts().await;
+        self.write(|_| result);
         if self.writes.lock().has_job_requests() {
             self.write_jobs().await;
         }
@@ -176,37 +121,12 @@ impl Transaction {
         let change = self.writes.lock().change(key);
         let entry = match change {
             None => return Ok(self.snapshot.get(key).await?.map(|entry| entry.value)),
-            Some(add @ Change::Add(_)) => add.apply(key, self.snapshot.get(key).await?)?,
+            Some(change @ (Change::Add(_) | Change::Merge(..))) => {
+                change.apply(key, self.snapshot.get(key).await?)?
+            }
             Some(change) => change.apply::<()>(key, None)?,
         };
         Ok(entry.map(|entry| entry.value))
-    }
-
-    /// Returns the value that the closure has read for `key`, if it has read the key.
-    fn value_read(&self, key: &str) -> Option<Option<Bytes>> {
-        self.snapshot.returned_value(key).or_else(|| self.writes.lock().recorded_value(key))
-    }
-
-    /// Returns the current value of `key`, if the closure has read the key.
-    fn value_to_update(&self, key: &str) -> Option<Bytes> {
-        let read = self.value_read(key)?;
-        match self.writes.lock().change(key) {
-            None => read,
-            Some(Change::Put(value, _)) => Some(value),
-            Some(Change::Delete | Change::Add(_)) => None,
-        }
-    }
-
-    fn put_json(&self, key: Result<String>, json: Result<Bytes>) -> TransactionPut<'_> {
-        let has_read = key.as_ref().is_ok_and(|key| self.value_read(key).is_some());
-        let mut previous_expiry = Expiry::Keep;
-        self.write(|writes| {
-            let key = key.clone()?;
-            previous_expiry = writes.expiry(&key);
-            let expiry = if has_read { previous_expiry } else { Expiry::Never };
-            writes.push(key, Change::Put(json?, expiry))
-        });
-        TransactionPut { tx: self, key: key.unwrap_or_default(), previous_expiry }
     }
 
     fn write(&self, write: impl FnOnce(&mut WriteSet) -> Result<()>) {
@@ -218,32 +138,5 @@ impl Transaction {
 impl fmt::Debug for Transaction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Transaction").finish_non_exhaustive()
-    }
-}
-
-/// The options of a [`Transaction::put`] or [`Transaction::insert`]. The write takes effect without them too.
-#[derive(Debug)]
-pub struct TransactionPut<'a> {
-    tx: &'a Transaction,
-    key: String,
-    /// The expiry of the key before this put.
-    previous_expiry: Expiry,
-}
-
-impl TransactionPut<'_> {
-    /// Makes the key expire `ttl` after the commit, from 1 ms to 100 years.
-    pub fn ttl(self, ttl: Duration) {
-        self.tx
-            .write(|writes| ttl_ms(ttl).map(|ms| writes.set_expiry(&self.key, Expiry::TtlMs(ms))));
-    }
-
-    /// Keeps the time at which the key expires, even if the transaction has not read the key.
-    pub fn keep_ttl(self) {
-        self.tx.writes.lock().set_expiry(&self.key, self.previous_expiry);
-    }
-
-    /// Removes the key's TTL, even if the transaction has read the key.
-    pub fn no_ttl(self) {
-        self.tx.writes.lock().set_expiry(&self.key, Expiry::Never);
     }
 }

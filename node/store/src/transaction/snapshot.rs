@@ -1,7 +1,8 @@
 //! Reads the snapshot of an attempt, and records what its commit must validate.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
@@ -14,7 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 
 use crate::backend::{
-    Attempt, Commit, CommitOutcome, KeyRange, ListMemory, OnceRequest, Operation, Page,
+    Attempt, Catalog, Commit, CommitOutcome, KeyRange, ListMemory, OnceRequest, Operation, Page,
     PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
@@ -28,8 +29,8 @@ const READ_OVERHEAD_BYTES: usize = 128;
 const WATCHED_READS_MAX: usize = 1000;
 /// Maximum number of keys and ranges that an error names.
 const NAMED_READS_MAX: usize = 3;
-/// Maximum number of inserted keys that are read at once. For a client, each is a request.
-const CONCURRENT_READS_MAX: usize = 16;
+/// Maximum number of written keys that are read at once. For a client, each is a request.
+pub(super) const CONCURRENT_READS_MAX: usize = 16;
 
 const TOO_LARGE_REMEDY: &str =
     "Divide it into smaller transactions, or use `store.list(..).stream()`";
@@ -43,6 +44,7 @@ pub(super) struct Snapshot {
     abandoned: Notify,
     /// Shared by the reads in progress.
     reading: Arc<()>,
+    cached_catalog: OnceLock<Option<Arc<Catalog>>>,
 }
 
 struct KeyRead {
@@ -69,6 +71,10 @@ struct Reads {
     refused: Option<String>,
     /// The new record of an exactly-once request, which was read as absent.
     once_record: Option<Bytes>,
+    /// The first catalog on which a put has relied.
+    catalog: Option<Arc<Catalog>>,
+    /// See [`Commit::revision`].
+    commit_revision: Option<Arc<AtomicU64>>,
 }
 
 impl Snapshot {
@@ -79,6 +85,7 @@ impl Snapshot {
             memory: <_>::default(),
             abandoned: Notify::new(),
             reading: Arc::default(),
+            cached_catalog: OnceLock::new(),
         }
     }
 
@@ -101,6 +108,31 @@ impl Snapshot {
 
     pub(super) fn has_once_record(&self) -> bool {
         self.reads.lock().once_record.is_some()
+    }
+
+    pub(super) fn cached_catalog(&self) -> Option<Arc<Catalog>> {
+        self.cached_catalog.get_or_init(|| self.attempt.cached_catalog()).clone()
+    }
+
+    /// Returns the same catalog as [`Snapshot::cached_catalog`], if that has one.
+    pub(super) async fn catalog(&self) -> Result<Option<Arc<Catalog>>> {
+        match self.cached_catalog() {
+            Some(catalog) => Ok(Some(catalog)),
+            None => self.read("the catalog", self.attempt.catalog()).await,
+        }
+    }
+
+    /// Makes the commit conditional on `catalog`.
+    pub(super) fn depend_on(&self, catalog: &Arc<Catalog>) {
+        self.reads.lock().catalog.get_or_insert_with(|| Arc::clone(catalog));
+    }
+
+    pub(super) async fn is_older_release(&self) -> Result<bool> {
+        self.read("the releases", self.attempt.is_older_release()).await
+    }
+
+    pub(super) fn report_revision(&self, revision: Arc<AtomicU64>) {
+        self.reads.lock().commit_revision = Some(revision);
     }
 
     pub(super) fn is_reading(&self) -> bool {
@@ -412,6 +444,8 @@ impl Reads {
             operations,
             enqueued,
             once_record: self.once_record,
+            catalog: self.catalog,
+            revision: self.commit_revision,
         })
     }
 }

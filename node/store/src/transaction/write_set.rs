@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
 use std::ops::Bound;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,12 +14,15 @@ use hearthdb_model::limits::{
 use crate::backend::{self, Expiry, KeyRange, Operation};
 use crate::transaction::job_request::JobRequest;
 use crate::value::loss::DroppedFields;
+use crate::value::update::{DetachedRow, merge};
 use crate::{Code, Entry, Error, Result};
 
 /// The combined effect of the writes of one key.
 #[derive(Clone)]
 pub(super) enum Change {
     Put(Bytes, Expiry),
+    /// Puts over a row that has not been read, with at most one for each type. It is never empty.
+    Merge(Vec<Arc<DetachedRow>>, Expiry),
     Delete,
     Add(i64),
 }
@@ -32,6 +36,9 @@ impl Change {
     ) -> Result<Option<Entry<Bytes>>> {
         let (value, expiry) = match self {
             Self::Put(value, expiry) => (value, expiry),
+            Self::Merge(rows, expiry) => {
+                (merge(key, old.as_ref().map(|old| old.value.clone()), &rows)?.json, expiry)
+            }
             Self::Delete => return Ok(None),
             Self::Add(by) => (add(key, old.as_ref().map(|old| &old.value), by)?, Expiry::Keep),
         };
@@ -43,8 +50,18 @@ impl Change {
         Ok(Some(backend::entry(key.to_owned(), value, 0, expires_in)))
     }
 
+    pub(super) fn set_expiry(&mut self, new: Expiry) {
+        if let Self::Put(_, expiry) | Self::Merge(_, expiry) = self {
+            *expiry = new;
+        }
+    }
+
     fn value_bytes(&self) -> usize {
-        if let Self::Put(value, _) = self { value.len() } else { 0 }
+        match self {
+            Self::Put(value, _) => value.len(),
+            Self::Merge(rows, _) => rows.last().map_or(0, |last| last.row.json.len()),
+            Self::Delete | Self::Add(_) => 0,
+        }
     }
 }
 
@@ -63,6 +80,8 @@ pub(super) struct WriteSet {
     pub(super) has_called_write: bool,
     /// The inserted keys that must be absent from the snapshot, and have not been checked yet.
     inserted: Vec<String>,
+    /// Whether `changes` may have a merge.
+    has_merges: bool,
     /// The enqueues and cancellations that have no changes yet, in order.
     job_requests: Vec<JobRequest>,
     /// Their number of writes, and the size of their payloads.
@@ -143,7 +162,7 @@ impl WriteSet {
     /// Returns the expiry of `key` after the writes so far.
     pub(super) fn expiry(&self, key: &str) -> Expiry {
         match self.change(key) {
-            Some(Change::Put(_, expiry)) => expiry,
+            Some(Change::Put(_, expiry) | Change::Merge(_, expiry)) => expiry,
             Some(Change::Delete) => Expiry::Never,
             Some(Change::Add(_)) | None => Expiry::Keep,
         }
@@ -151,17 +170,19 @@ impl WriteSet {
 
     /// Adds `change` after the earlier ones of its key.
     pub(super) fn push(&mut self, key: String, change: Change) -> Result<()> {
-        use Change::{Add, Delete, Put};
+        use Change::{Add, Delete, Merge, Put};
 
         self.check()?;
         let change = match (self.change(&key), change) {
             (Some(Put(value, expiry)), Add(by)) => Put(add(&key, Some(&value), by)?, expiry),
+            (Some(Merge(..)), Add(_)) => return Err(not_an_integer(&key)),
             (Some(Delete), Add(by)) => Put(add(&key, None, by)?, Expiry::Never),
             (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),
             (_, change) => change,
         };
         self.count += 1;
         self.has_called_write = true;
+        self.has_merges |= matches!(change, Merge(..));
         self.enqueued.remove(&key);
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
@@ -172,8 +193,8 @@ impl WriteSet {
     pub(super) fn insert(&mut self, key: String, value: Bytes) -> Result<()> {
         self.check()?;
         match self.change(&key) {
-            Some(Change::Put(..) | Change::Add(_)) => return Err(Error::duplicate_key(&key)),
             Some(Change::Delete) => {}
+            Some(_) => return Err(Error::duplicate_key(&key)),
             None => self.inserted.push(key.clone()),
         }
         self.push(key, Change::Put(value, Expiry::Never))
@@ -183,9 +204,23 @@ impl WriteSet {
         std::mem::take(&mut self.inserted)
     }
 
+    /// Returns the merges, each of which the caller must replace with a put.
+    pub(super) fn take_merges(&mut self) -> Vec<(String, Vec<Arc<DetachedRow>>, Expiry)> {
+        if !std::mem::take(&mut self.has_merges) {
+            return Vec::new();
+        }
+        let merges = self.changes.iter().filter_map(|(key, change)| match change {
+            Change::Merge(rows, expiry) => Some((key.clone(), rows.clone(), *expiry)),
+            _ => None,
+        });
+        merges.collect()
+    }
+
     /// Returns whether the writes are valid so far, but need reads before they can be committed.
     pub(super) fn is_incomplete(&self) -> bool {
-        self.error.is_none() && (!self.inserted.is_empty() || self.has_job_requests())
+        let has_incomplete_puts = self.has_merges || self.loss.is_some();
+        self.error.is_none()
+            && (!self.inserted.is_empty() || has_incomplete_puts || self.has_job_requests())
     }
 
     pub(super) fn push_job_request(&mut self, request: JobRequest) -> Result<()> {
@@ -209,8 +244,8 @@ impl WriteSet {
     }
 
     pub(super) fn set_expiry(&mut self, key: &str, new: Expiry) {
-        if let Some(Change::Put(_, expiry)) = self.changes.get_mut(key) {
-            *expiry = new;
+        if let Some(change) = self.changes.get_mut(key) {
+            change.set_expiry(new);
         }
     }
 
@@ -239,10 +274,12 @@ impl WriteSet {
 
     pub(super) fn into_operations(self) -> Result<Vec<Operation>> {
         self.check()?;
-        let changes = self.changes.into_iter().map(|(key, change)| match change {
-            Change::Put(value, expiry) => Operation::Put { key, value, expiry },
-            Change::Delete => Operation::Delete { key },
-            Change::Add(by) => Operation::Add { key, by },
+        let changes = self.changes.into_iter().filter_map(|(key, change)| match change {
+            Change::Put(value, expiry) => Some(Operation::Put { key, value, expiry }),
+            Change::Delete => Some(Operation::Delete { key }),
+            Change::Add(by) => Some(Operation::Add { key, by }),
+            // One remains only if the closure has failed, and then nothing is committed.
+            Change::Merge(..) => None,
         });
         Ok(self.deleted_ranges.into_iter().map(Operation::DeleteRange).chain(changes).collect())
     }
@@ -251,11 +288,13 @@ impl WriteSet {
 /// Returns the value of a counter after an addition.
 fn add(key: &str, value: Option<&Bytes>, by: i64) -> Result<Bytes> {
     let number = value.map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
-    let number = number.ok_or_else(|| {
-        let detail = format!("add: the value of {key:?} is not a decimal 64-bit integer");
-        Error::new(Code::NotAnInteger, detail).misuse()
-    })?;
+    let number = number.ok_or_else(|| not_an_integer(key))?;
     Ok(checked_sum(key, number, by)?.to_string().into())
+}
+
+fn not_an_integer(key: &str) -> Error {
+    let detail = format!("add: the value of {key:?} is not a decimal 64-bit integer");
+    Error::new(Code::NotAnInteger, detail).misuse()
 }
 
 fn checked_sum(key: &str, number: i64, by: i64) -> Result<i64> {

@@ -26,6 +26,8 @@ pub(crate) struct Encoded {
     pub skipped_fields: usize,
     /// Whether the value contains a struct with a flattened field.
     pub has_flatten: bool,
+    /// Whether it contains any struct, to which another version of its type might add a field.
+    pub has_struct: bool,
 }
 
 pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Encoded> {
@@ -36,6 +38,7 @@ pub(crate) fn encode<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<Enc
         nulls_in_some: stats.nulls_in_some.get(),
         skipped_fields: stats.skipped_fields.get(),
         has_flatten: stats.has_flatten.get(),
+        has_struct: stats.has_struct.get() || stats.has_flatten.get(),
     })
 }
 
@@ -46,11 +49,18 @@ pub(super) fn encode_marked<V: Serialize + ?Sized>(value: &V) -> serde_json::Res
     serde_json::to_string(&Canonical(value, Context { is_marking: true, ..Context::new(&stats) }))
 }
 
+/// Writes `Some(x)` as `{"Some":x}`, and a variant without data as `{"Variant":name}`.
+pub(crate) fn encode_tagged<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<String> {
+    let stats = EncodeStats::default();
+    serde_json::to_string(&Canonical(value, Context { is_tagging: true, ..Context::new(&stats) }))
+}
+
 #[derive(Default)]
 struct EncodeStats {
     nulls_in_some: Cell<usize>,
     skipped_fields: Cell<usize>,
     has_flatten: Cell<bool>,
+    has_struct: Cell<bool>,
 }
 
 #[derive(Clone, Copy)]
@@ -58,6 +68,7 @@ struct Context<'a> {
     depth: usize,
     is_in_some: bool,
     is_marking: bool,
+    is_tagging: bool,
     /// Whether this is within a flattened variant.
     is_buffered: bool,
     stats: &'a EncodeStats,
@@ -65,7 +76,14 @@ struct Context<'a> {
 
 impl<'a> Context<'a> {
     fn new(stats: &'a EncodeStats) -> Self {
-        Self { depth: 0, is_in_some: false, is_marking: false, is_buffered: false, stats }
+        Self {
+            depth: 0,
+            is_in_some: false,
+            is_marking: false,
+            is_tagging: false,
+            is_buffered: false,
+            stats,
+        }
     }
 
     /// Protects the stack. The exact limit is enforced by reading the value back.
@@ -149,6 +167,9 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
     }
 
     fn serialize_some<V: Serialize + ?Sized>(self, value: &V) -> Result<S::Ok, S::Error> {
+        if self.1.is_tagging {
+            return self.serialize_newtype_variant("", 0, "Some", value);
+        }
         value.serialize(Canonical(self.0, Context { is_in_some: true, ..self.1 }))
     }
 
@@ -160,6 +181,9 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
     }
 
     fn serialize_unit_variant(self, _: Label, _: u32, variant: Label) -> Result<S::Ok, S::Error> {
+        if self.1.is_tagging {
+            return self.serialize_newtype_variant("", 0, "Variant", variant);
+        }
         self.serialize_str(variant)
     }
 
@@ -221,12 +245,15 @@ macro_rules! impl_container {
                 V: Serialize + ?Sized,
             {
                 // A `RawValue` poses as a struct, and accepts no other field.
-                $(self.1.is_marking = self.1.is_marking && !$name.starts_with("$serde_json");)?
+                $(let is_struct = !$name.starts_with("$serde_json");
+                self.1.is_marking &= is_struct;
+                self.1.stats.has_struct.update(|has_struct| has_struct || is_struct);)?
                 self.0.$method($($name,)? &Canonical(value, self.1))
             }
 
             $(fn skip_field(&mut self, $name: Label) -> Result<(), S::Error> {
                 self.1.stats.skipped_fields.update(|count| count + 1);
+                self.1.stats.has_struct.set(true);
                 if self.1.is_marking { self.0.$method($name, &()) } else { Ok(()) }
             })?
 

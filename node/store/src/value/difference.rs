@@ -39,6 +39,8 @@ impl<'a> StoredField<'a> {
 
 pub(super) struct Difference<'a> {
     pub kind: DifferenceKind<'a>,
+    /// The stored value that differs, as a slice of the row.
+    pub json: &'a str,
     /// The innermost field around it that the type writes.
     pub within: Option<StoredField<'a>>,
 }
@@ -69,7 +71,7 @@ pub(super) fn differences<'a>(
     if stored == known || stored == "null" {
         return found;
     }
-    let difference = |kind| Difference { kind, within: field.cloned() };
+    let difference = |kind, json| Difference { kind, json, within: field.cloned() };
     if let (Some(stored), Some(known)) = (members(stored), members(known)) {
         let mark = known.get(STRUCT_MARK).map(|mark| mark.get());
         for (name, value) in stored {
@@ -81,12 +83,10 @@ pub(super) fn differences<'a>(
                 (Some(known), None) => found.extend(differences(member.json, known.get(), field)),
                 (None, Some(mark)) => {
                     let is_flattened = mark == "true";
-                    found.push(difference(DifferenceKind::Unwritten {
-                        field: member,
-                        is_flattened,
-                    }));
+                    let kind = DifferenceKind::Unwritten { field: member, is_flattened };
+                    found.push(difference(kind, value.get()));
                 }
-                (None, None) => found.push(difference(DifferenceKind::Value)),
+                (None, None) => found.push(difference(DifferenceKind::Value, value.get())),
             }
         }
     } else if let (Some(stored), Some(known)) = (elements(stored), elements(known)) {
@@ -99,11 +99,59 @@ pub(super) fn differences<'a>(
             }
         }
     } else if is_same_value(stored, known) {
-        found.push(difference(DifferenceKind::Notation));
+        found.push(difference(DifferenceKind::Notation, stored));
     } else {
-        found.push(difference(DifferenceKind::Value));
+        found.push(difference(DifferenceKind::Value, stored));
     }
     found
+}
+
+/// Returns the parts of `stored` that a write of `new` removes or overwrites as a whole, in their order.
+pub(super) fn removed_parts<'a>(stored: &'a str, known: &str, new: &str) -> Vec<&'a str> {
+    if known == new {
+        return Vec::new();
+    }
+    if let (Some(stored), Some(known), Some(new)) = (members(stored), members(known), members(new))
+    {
+        let of_member =
+            |(name, value): (String, &'a RawValue)| match (known.get(&name), new.get(&name)) {
+                (Some(known), Some(new)) => removed_parts(value.get(), known.get(), new.get()),
+                (Some(_), None) => vec![value.get()],
+                (None, _) => Vec::new(),
+            };
+        let mut parts = Vec::from_iter(stored.into_iter().flat_map(of_member));
+        parts.sort_by_key(|part| part.as_ptr());
+        return parts;
+    }
+    match (elements(stored), elements(known), elements(new)) {
+        (Some(stored), Some(known), Some(new)) => removed_elements(&stored, &known, &new),
+        _ if known.starts_with(['{', '[']) && new.starts_with(['{', '[']) => Vec::new(),
+        _ => vec![stored],
+    }
+}
+
+/// Elements have no identity, so one counts as removed only if no remaining or new element can be it.
+fn removed_elements<'a>(
+    stored: &[&'a RawValue],
+    known: &[&RawValue],
+    new: &[&RawValue],
+) -> Vec<&'a str> {
+    let [stored_set, known_set, new_set] =
+        [stored, known, new].map(|list| HashSet::<_>::from_iter(list.iter().map(|it| it.get())));
+    if !new_set.is_subset(&known_set) {
+        return Vec::new();
+    }
+    let are_all_removed = new_set.is_subset(&stored_set);
+    let is_removed = |(index, element): &(usize, &&RawValue)| {
+        // A set reorders its elements, so the one at the same index may be another.
+        let is_same = |known: &&&RawValue| {
+            let found = differences(element.get(), known.get(), None);
+            !found.iter().any(|difference| matches!(difference.kind, DifferenceKind::Value))
+        };
+        let same = known.get(*index).filter(is_same);
+        same.map_or(are_all_removed, |known| !new_set.contains(known.get()))
+    };
+    stored.iter().enumerate().filter(is_removed).map(|(_, element)| (*element).get()).collect()
 }
 
 fn is_same_value(a: &str, b: &str) -> bool {

@@ -1,9 +1,12 @@
-//! The warning about an update that drops something which its type does not know.
+//! An update that drops something which its type does not know. An older release must not, and any other
+//! program gets a warning.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+
+use crate::{Code, Error};
 
 /// Minimum time between the warnings about one type.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -19,6 +22,17 @@ pub(crate) struct DroppedFields {
 }
 
 impl DroppedFields {
+    /// Returns the error for an older release.
+    pub(crate) fn refusal(&self) -> Error {
+        let Self { key, column, type_name } = self;
+        let detail = format!(
+            "put: the column {column:?} of {key:?} has a nested field or variant that {type_name} does \
+             not know, and a newer release has started. Nothing was changed. Deploy that release on this \
+             node or, to drop the field, use `replace`"
+        );
+        Error::new(Code::InvalidBody, detail).misuse()
+    }
+
     pub(crate) fn warn(self) {
         let Self { key, column, type_name } = self;
         let mut warned_at = WARNED_AT.lock();

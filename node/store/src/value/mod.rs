@@ -2,6 +2,7 @@
 
 pub(crate) mod canonical;
 mod difference;
+mod fields;
 pub(crate) mod loss;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,15 @@ const DEPTH_MAX: usize = 127;
 
 /// Returns the JSON of `value`, if it reads back as a `T`.
 pub(crate) fn encode<T, V>(value: &V) -> Result<Bytes>
+where
+    T: DeserializeOwned + Borrow<V>,
+    V: Serialize + ?Sized,
+{
+    encode_row::<T, V>(value).map(|(json, _)| json)
+}
+
+/// Like [`encode`], but also returns whether `value` contains a struct.
+fn encode_row<T, V>(value: &V) -> Result<(Bytes, bool)>
 where
     T: DeserializeOwned + Borrow<V>,
     V: Serialize + ?Sized,
@@ -56,7 +66,7 @@ where
         let known = canonical::encode_marked::<V>(read.borrow()).map_err(refuse)?;
         check_flattened_fields(type_name::<T>(), &given, &known)?;
     }
-    Ok(json)
+    Ok((json, written.has_struct))
 }
 
 /// Refuses a field that the type writes only sometimes, and never reads. With `flatten`, nothing would

@@ -1,4 +1,4 @@
-//! The put of a row that its writer has read.
+//! The put of a row over its stored JSON.
 //!
 //! The top-level fields of a row are its *columns*. An update writes the columns that it changes as they
 //! were given, and keeps the stored JSON of the others. It never merges within a column.
@@ -13,16 +13,22 @@
 use std::any::type_name;
 use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use hearthdb_api::tables::OWN_PREFIX;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::canonical::{self, STRUCT_MARK, encode_marked};
-use super::difference::{Difference, DifferenceKind, Members, StoredField, differences, members};
-use super::{encode, round_trip, within_limit};
+use super::difference::{
+    DifferenceKind, Members, StoredField, differences, members, removed_parts,
+};
+use super::fields::struct_fields;
+use super::loss::DroppedFields;
+use super::{encode_row, round_trip, within_limit};
 use crate::{Code, Error, Result};
 
 /// Maximum amount of JSON that one update decodes to learn what its type reads.
@@ -31,35 +37,22 @@ const DECODED_BYTES_MAX: usize = 64 << 20;
 /// The values that `skip_serializing_if` usually omits. To keep one changes nothing.
 const EMPTY_VALUES: [&str; 5] = ["[]", "{}", "\"\"", "0", "false"];
 
-/// The result of [`update`].
+/// The row that results from a put.
 pub(crate) struct Update {
     pub json: Bytes,
-    /// A written column that had nested fields or variants which the type does not know. The name is
-    /// empty if the value is not an object.
-    pub lossy_column: Option<String>,
-}
-
-/// Returns the row that results from putting `value` over `stored`. It replaces one that is not a `T`.
-pub(crate) fn update<T, V>(stored: &[u8], value: &V) -> Result<Update>
-where
-    T: DeserializeOwned + Serialize + Borrow<V>,
-    V: Serialize + ?Sized,
-{
-    update_with::<T>(stored, encode::<T, V>(value)?, &|| {
-        encode_marked(value).map_err(Error::internal)
-    })
+    pub loss: Option<DroppedFields>,
 }
 
 type MarkedEncoder<'a> = &'a dyn Fn() -> Result<String>;
 
-/// An encoded row, with what an [`update`] needs in case its put gets a revision. Its JSON alone would not
-/// do, because decoding that loses the computed fields.
+/// The JSON of a row, and what an update needs of its type.
 #[derive(Debug)]
 pub(crate) struct EncodedRow {
     pub json: Bytes,
     pub type_name: &'static str,
-    marked: Result<String>,
-    update: fn(&[u8], Bytes, MarkedEncoder<'_>) -> Result<Update>,
+    has_struct: bool,
+    fields: fn() -> Option<&'static [&'static str]>,
+    update: fn(&str, &[u8], Bytes, MarkedEncoder<'_>) -> Result<Update>,
 }
 
 impl EncodedRow {
@@ -68,26 +61,76 @@ impl EncodedRow {
         T: DeserializeOwned + Serialize + Borrow<V>,
         V: Serialize + ?Sized,
     {
+        let (json, has_struct) = encode_row::<T, V>(value)?;
         Ok(Self {
-            json: encode::<T, V>(value)?,
+            json,
             type_name: type_name::<T>(),
-            marked: encode_marked(value).map_err(Error::internal),
+            has_struct,
+            fields: struct_fields::<T>,
             update: update_with::<T>,
         })
     }
 
-    /// Like [`update`].
-    pub(crate) fn update(self, stored: &[u8]) -> Result<Update> {
-        (self.update)(stored, self.json, &|| self.marked.clone())
+    /// Returns whether the row at `key` may have fields that the type does not know. Maps and scalars have
+    /// none, and Hearth's own rows are in no table.
+    pub(crate) fn may_keep_fields(&self, key: &str) -> bool {
+        self.has_struct && !key.starts_with(OWN_PREFIX)
+    }
+
+    /// Returns whether the type has all of these `columns`.
+    pub(crate) fn has_columns(&self, columns: &[String]) -> bool {
+        if let Some(fields) = (self.fields)() {
+            return columns.iter().all(|column| fields.contains(&column.as_str()));
+        }
+        let written = || str::from_utf8(&self.json).ok().and_then(members);
+        columns.is_empty()
+            || written().is_some_and(|row| columns.iter().all(|column| row.contains_key(column)))
+    }
+
+    /// Puts `value`, whose encoding this is, over `stored`. It replaces a row that the type cannot decode.
+    pub(crate) fn update<V>(self, key: &str, stored: &[u8], value: &V) -> Result<Update>
+    where
+        V: Serialize + ?Sized,
+    {
+        (self.update)(key, stored, self.json, &|| encode_marked(value).map_err(Error::internal))
+    }
+
+    /// Prepares an update at a time when `value`, whose encoding this is, no longer exists.
+    pub(crate) fn detach<V: Serialize + ?Sized>(self, value: &V) -> DetachedRow {
+        DetachedRow { row: self, marked: encode_marked(value).map_err(Error::internal) }
     }
 }
 
+/// A row that awaits the stored one. Its JSON alone would not do, because decoding that loses the
+/// computed fields.
+#[derive(Debug)]
+pub(crate) struct DetachedRow {
+    pub row: EncodedRow,
+    marked: Result<String>,
+}
+
+/// Puts `rows`, which must not be empty, over the `stored` value of `key`, one after the other.
+pub(crate) fn merge(key: &str, stored: Option<Bytes>, rows: &[Arc<DetachedRow>]) -> Result<Update> {
+    let mut json = stored;
+    let mut loss = None;
+    for DetachedRow { row, marked } in rows.iter().map(Arc::as_ref) {
+        let update = match json {
+            Some(stored) => (row.update)(key, &stored, row.json.clone(), &|| marked.clone())?,
+            None => Update { json: row.json.clone(), loss: None },
+        };
+        json = Some(update.json);
+        loss = loss.or(update.loss);
+    }
+    Ok(Update { json: json.unwrap_or_default(), loss })
+}
+
 fn update_with<T: DeserializeOwned + Serialize>(
+    key: &str,
     stored: &[u8],
     json: Bytes,
     marked: MarkedEncoder<'_>,
 ) -> Result<Update> {
-    let given = Update { json, lossy_column: None };
+    let given = Update { json, loss: None };
     let Ok(old) = serde_json::from_slice::<T>(stored) else { return Ok(given) };
     // The common case ends here: the type writes exactly what it has read.
     if canonical::encode(&old).is_ok_and(|known| known.json.as_bytes() == stored) {
@@ -107,7 +150,9 @@ fn update_with<T: DeserializeOwned + Serialize>(
     };
     let json = row.merge(&known, &new, json)?;
     let json = within_limit("value with the columns that it keeps", json)?;
-    Ok(Update { json, lossy_column: row.lossy_column })
+    let to_loss = |column| DroppedFields { key: key.to_owned(), column, type_name: row.type_name };
+    let loss = row.lossy_column.filter(|_| !key.starts_with(OWN_PREFIX)).map(to_loss);
+    Ok(Update { json, loss })
 }
 
 /// A stored row, and the means to learn how its type reads it.
@@ -118,6 +163,8 @@ struct StoredRow<'a> {
     /// Whether the type reads each path that has been probed.
     is_read: HashMap<Vec<String>, bool>,
     decoded_bytes: usize,
+    /// A written column that loses nested fields or variants which the type does not know. The name is
+    /// empty if the value is not an object.
     lossy_column: Option<String>,
 }
 
@@ -125,7 +172,7 @@ impl<'a> StoredRow<'a> {
     /// Returns `given` with the columns that are kept. `new` is `given` with marks.
     fn merge(&mut self, known: &str, new: &str, given: &str) -> Result<String> {
         let [Some(known), Some(new), Some(row)] = [known, new, given].map(members) else {
-            let is_kept = self.is_unchanged("", differences(self.json, known, None), known, new)?;
+            let is_kept = self.is_unchanged("", None, self.json, known, new)?;
             return Ok(if is_kept { self.json } else { given }.to_owned());
         };
         let is_struct = known.contains_key(STRUCT_MARK);
@@ -137,8 +184,8 @@ impl<'a> StoredRow<'a> {
             let column = StoredField::new(None, &name, value);
             let is_kept = match (known.get(&name), new.get(&name)) {
                 (Some(known), Some(new)) => {
-                    let found = differences(column.json, known.get(), is_struct.then_some(&column));
-                    self.is_unchanged(&name, found, known.get(), new.get())?
+                    let field = is_struct.then_some(&column);
+                    self.is_unchanged(&name, field, column.json, known.get(), new.get())?
                 }
                 (None, None) => !self.reads(&column)?,
                 _ => false,
@@ -154,14 +201,18 @@ impl<'a> StoredRow<'a> {
     fn is_unchanged(
         &mut self,
         name: &str,
-        differences: Vec<Difference<'a>>,
+        field: Option<&StoredField<'a>>,
+        stored: &'a str,
         known: &str,
         new: &str,
     ) -> Result<bool> {
         let mut is_unchanged = known == new;
-        // Overwriting a scalar, or overwriting anything with one, is deliberate.
-        let is_nested = known.starts_with(['{', '[']) && new.starts_with(['{', '[']);
-        if differences.is_empty() || !(is_unchanged || is_nested) {
+        let mut differences = differences(stored, known, field);
+        if !differences.is_empty() {
+            let removed = removed_parts(stored, known, new);
+            differences.retain(|difference| !is_within(&removed, difference.json));
+        }
+        if differences.is_empty() {
             return Ok(false);
         }
         self.probe(differences.iter().filter_map(|it| it.unwritten_field().cloned()))?;
@@ -241,7 +292,7 @@ impl<'a> StoredRow<'a> {
         if self.decoded_bytes > DECODED_BYTES_MAX {
             let detail = format!(
                 "value: the stored row has too many fields that {} reads differently. Comparing them \
-                 decodes more than the limit of {DECODED_BYTES_MAX} bytes. Use Transaction::replace",
+                 decodes more than the limit of {DECODED_BYTES_MAX} bytes. Use `replace`",
                 self.type_name
             );
             return Err(Error::new(Code::BodyTooLarge, detail).misuse());
@@ -256,6 +307,12 @@ impl<'a> StoredRow<'a> {
         };
         Ok(actual == expected || is_only_unstable() == Some(true))
     }
+}
+
+/// Returns whether `json` lies in one of `parts`, which are ascending slices of the same row.
+fn is_within(parts: &[&str], json: &str) -> bool {
+    let earlier = &parts[..parts.partition_point(|part| part.as_ptr() <= json.as_ptr())];
+    earlier.last().is_some_and(|part| part.as_bytes().as_ptr_range().contains(&json.as_ptr()))
 }
 
 /// Returns `None` unless both are objects.

@@ -1,6 +1,7 @@
 //! Typed indexes, in a node and through the remote client.
 
 mod access;
+mod bounds;
 mod bulk;
 mod casts;
 mod concurrency;

@@ -2,6 +2,7 @@
 
 mod edits;
 mod fuzz;
+mod puts;
 mod types;
 
 use hearth::{Result, Store, Table, Transaction};

@@ -109,7 +109,7 @@ async fn deleted_keys_and_read_bytes() -> Result<()> {
     assert_eq!(deleted, TRANSACTION_DELETED_KEYS_MAX);
 
     // Names need no decoding, which is slow in a debug build.
-    let long = &TEXTS.within("k".repeat(16_000));
+    let long = &TEXTS.within("k".repeat(16_000) + "/");
     write(&store, |tx| (0..100).for_each(|it| _ = tx.put(long.key(it.to_string()), ""))).await?;
     let read = refused::<()>(&store, async |tx| {
         loop {

@@ -83,7 +83,7 @@ async fn unknown_fields(store: Store) -> Result<()> {
 
     store.put(NEW, &json!({"visits": 0, "email": "unknown"})).await?;
     write(&store, |tx| _ = tx.put(OLD.key("ann"), &User { visits: 3, bio: None })).await?;
-    assert_eq!(stored().await, json!({"visits": 3}), "a put without a read replaces the row");
+    assert_eq!(stored().await, json!({"visits": 3}), "no catalog lists the column");
     Ok(())
 }
 
@@ -105,9 +105,9 @@ async fn put_with_a_revision(store: Store) -> Result<()> {
     let banned = json!({"balance": 0, "is_rich": false, "bio": "known", "is_banned": true});
     let updated = json!({"balance": 9, "is_rich": true, "is_banned": true});
     let first = store.put(ACCOUNT, &banned).ttl(HOUR).await?;
-    let second = store.put(OLD_ACCOUNT, &PAID).if_revision(first).keep_ttl().await?;
+    let second = store.put(OLD_ACCOUNT, &PAID).if_revision(first).await?;
     assert!(stored().await.value == updated && stored().await.expires_in.is_some());
-    let third = store.put(OLD_ACCOUNT, &PAID).if_revision(second).await?;
+    let third = store.put(OLD_ACCOUNT, &PAID).if_revision(second).no_ttl().await?;
     assert!(stored().await.value == updated && stored().await.expires_in.is_none());
 
     for other in [first, third + 1] {
