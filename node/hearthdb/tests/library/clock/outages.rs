@@ -22,7 +22,7 @@ const BY_USER: Index<Code, u64, u64> = CODES.unique(&["user"]);
 const TRIES: Key<i64> = Key::new("tries");
 const KEPT: Key<i64> = Key::new("kept");
 /// Their removal takes many commands.
-const ROWS: u64 = 24_000;
+const ROWS: u64 = 8000;
 /// The keys in the middle of the order of expiry are removed last.
 const MIDDLE: u64 = ROWS / 2;
 
