@@ -138,7 +138,7 @@ impl Status {
         for node in &cluster.stale_release_nodes {
             let heading = format!("{} RUNS A STALE RELEASE: ", escape_control_chars(node));
             output.line(&format!(
-                "{}two newer versions have started, so it runs no backfill. Deploy the newest",
+                "{}two later ones have started, so it runs no backfill or is not ready. Deploy the newest",
                 output.paint(Colour::Yellow, &heading)
             ))?;
         }

@@ -67,7 +67,7 @@ pub struct ClusterStatus {
     /// if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub search_indexes: Vec<SearchIndexStatus>,
-    /// The nodes that run no backfill, because two newer versions of the application have followed
+    /// The nodes that run no backfill, because two later releases or builds of the application have followed
     /// theirs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale_release_nodes: Vec<String>,

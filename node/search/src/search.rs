@@ -3,6 +3,7 @@
 use std::any::TypeId;
 use std::fmt;
 use std::marker::PhantomData;
+use std::sync::Arc;
 
 use hearthdb_server::status::search_indexes::SearchDeclaration;
 use hearthdb_store::schema::{check_equality_field, check_field_exists};
@@ -112,7 +113,10 @@ impl<T: DeserializeOwned, K, S: DeserializeOwned + 'static> Search<T, K, S> {
     pub fn declaration(&self) -> Result<SearchDeclaration, String> {
         let definition = self.definition();
         self.check_fields().map_err(|reason| format!("search {definition}: {reason}"))?;
-        Ok(Box::new(|node| Box::pin(indexer::start(definition, node))))
+        Ok(SearchDeclaration {
+            name: definition.to_string(),
+            start: Arc::new(move |node| Box::pin(indexer::start(definition.clone(), node))),
+        })
     }
 
     fn check_fields(&self) -> Result<(), String> {

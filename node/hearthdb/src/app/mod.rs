@@ -65,8 +65,9 @@ impl App {
     /// `hearth status`. A cluster records `name`, and refuses a node with another unless that has
     /// `--accept-application`.
     ///
-    /// Give each release a `version` that no earlier one had, such as its commit, so that the cluster can
-    /// stop the [backfills](App::backfill) of a stale one. Versions need not sort.
+    /// A release is its `version` together with its tables, indexes, searches and backfills. Once two later
+    /// releases with other declarations have started, it is *stale*, and a node that starts with it runs
+    /// only the store. Versions need not sort. See `docs/how-to/change-a-table.md`.
     ///
     /// ```
     /// let app = hearth::App::new(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
@@ -144,8 +145,8 @@ impl App {
     /// state depends on [settings](crate::settings) or on the store, to register metrics, and to
     /// spawn tasks that run on every node. Without settings, `S` is `()`.
     ///
-    /// `setup` runs on the application's Tokio runtime, while the node joins its cluster, votes and
-    /// serves Hearth's API. Its calls of the store wait for a quorum, however long that takes. Until
+    /// `setup` runs on the application's Tokio runtime, once the node knows that its release is not
+    /// [stale](App::new), and while it votes and serves Hearth's API. Its calls of the store wait for a quorum, however long that takes. Until
     /// it returns, `/readyz` fails, `app.listen` refuses connections, and no job runs on this node.
     ///
     /// After an error or a panic, the node logs it and stays in that state, so that an operator can
@@ -193,7 +194,7 @@ impl App {
     ///
     /// The hooks run in order, and together have `shutdown_timeout`. An error is logged. A write
     /// needs a quorum, so it can fail if the other nodes are stopping too, or this one has not
-    /// finished starting. No hook runs if the data directory cannot be opened.
+    /// finished starting. No hook runs if the data directory cannot be opened, or the release is stale.
     ///
     /// ```
     /// use hearth::{App, Key};

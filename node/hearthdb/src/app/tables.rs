@@ -158,8 +158,8 @@ impl App {
     /// returns an error or panics. The node logs it, continues with the others, and retries it every ten
     /// seconds. Failed rows keep a new release from becoming ready, and `hearth status` lists them.
     ///
-    /// Once two newer [versions](App::new) have started in the cluster, this release is *stale*. It then
-    /// runs no backfill, and warns in its log and in `hearth status`, unless `force_backfills` is set.
+    /// The backfills stop once two later executables with other declarations have started in the cluster,
+    /// whatever their [versions](App::new), unless `force_backfills` is set.
     ///
     /// Backfills and indexes start in the order of their declaration. `name` is for the log, the status
     /// and the metrics. The node does not start unless it is unique, and has 1 to 64 ASCII letters,

@@ -165,8 +165,8 @@ keys! {
         /// although rows fail its backfills. Requests for such rows fail. Correct the rows before you
         /// remove this setting
         pub skip_row_check: bool,
-        /// Run the application's backfills although two newer versions of it have started in this
-        /// cluster. They may overwrite what those have stored, so save a backup first
+        /// Run the application and its backfills although its release is stale, because two later ones
+        /// have started in this cluster. It may overwrite what those have stored, so save a backup first
         pub force_backfills: bool,
         /// Maximum time a request may wait for the store before it fails
         #[arg(default_value = "5s", value_name = "TIME", value_parser = parse_duration)]

@@ -82,7 +82,12 @@ pub(crate) async fn run(node: Arc<NodeState>) {
                 tracing::info!("the application makes progress again");
                 health.set_state(ApplicationState::Running);
             }
-            (ApplicationState::SetupFailed | ApplicationState::StoreOnly, _) => return,
+            (
+                ApplicationState::SetupFailed
+                | ApplicationState::Stale
+                | ApplicationState::StoreOnly,
+                _,
+            ) => return,
         }
     }
 }

@@ -20,6 +20,7 @@ use crate::config::options::NodeOptions;
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
+use crate::schema::guard::check_admission;
 
 /// The result of a node, once it has released its data directory and its ports.
 type Exit = watch::Receiver<Option<Result<(), NodeError>>>;
@@ -149,13 +150,18 @@ impl Node {
     /// # Errors
     /// Fails if the node does, for example because another one uses its data directory.
     ///
-    /// Also fails with [`NodeErrorKind::Application`] if the setup does. **The node then keeps running,
+    /// Also fails with [`NodeErrorKind::Application`] if the setup does, or the release is stale. **The node then keeps running,
     /// and so should your program**: if every node exits, nobody can correct the row that the setup
     /// could not read.
     pub async fn ready(&self) -> Result<(), NodeError> {
-        while self.context.state().is_some_and(|it| it.hosted.is_setting_up.load(Ordering::Relaxed))
-            && self.exit.borrow().is_none()
-        {
+        while let Some(state) = self.context.state().filter(|_| self.exit.borrow().is_none()) {
+            check_admission(&state)?;
+            let hosted = &state.hosted;
+            let is_set_up = !hosted.is_setting_up.load(Ordering::Relaxed);
+            if is_set_up && (hosted.health.is_admitted() || self.setup_failure.get().is_some()) {
+                break;
+            }
+            drop(state);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if let Some(error) = self.setup_failure.get() {

@@ -27,7 +27,7 @@ use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::jobs::Jobs;
 use crate::schema::admit_without_tables;
-use crate::schema::guard::ReleaseGuard;
+use crate::schema::guard::{ReleaseGuard, check_admission};
 
 /// The parts of an application that a node runs.
 #[derive(Default)]
@@ -63,12 +63,11 @@ impl Application {
         context: Context,
     ) -> Option<App> {
         app.dev = None;
-        let version = app.program.version;
-        let guard = ReleaseGuard::new(version, options.forces_backfills, state, context.store());
+        let guard = ReleaseGuard::new(&app, options.forces_backfills, state, &context);
         if app.setup.is_none() && app.schema.is_empty() {
             // `hearthd` and a node with `store_only` run no application, so they record no release.
             if app.has_code() {
-                admit_without_tables(guard);
+                admit_without_tables(state, guard);
             }
             return Some(app);
         }
@@ -83,9 +82,11 @@ impl Application {
             if let Some(setup) = app.setup.take() {
                 app = setup(app, settings, context.clone()).await?;
                 app.schema.validate()?;
+                guard.end_setup(&node, &app.schema);
                 app.schema.start(&node, &context, &guard).await?;
             }
             app.schema.admit(&node, guard, skips_row_check).await;
+            check_admission(&node)?;
             Ok(app)
         };
         self.setup.spawn_on(complete, &state.hosted.runtime);
@@ -152,22 +153,25 @@ impl Application {
         Ok(Some(listener::spawn(listener, server, limit, stopped)))
     }
 
-    /// Gives up an application whose setup has failed. The store keeps running, because the remedy may
-    /// be to correct its data.
+    /// Gives up an application that is stale, or whose setup has failed. The store keeps running, because
+    /// the remedy may be to correct its data.
     pub(crate) fn abandon(&mut self, state: &NodeState, http: SocketAddr, error: &NodeError) {
-        tracing::error!(
-            "{error}. This node keeps voting, and serves Hearth's API on {http}, but is not ready. \
-             Correct the cause, and restart it"
-        );
         self.socket = None;
         self.jobs = None;
-        state.hosted.health.set_state(ApplicationState::SetupFailed);
+        if !state.hosted.health.is_refused() {
+            tracing::error!(
+                "{error}. This node keeps voting, and serves Hearth's API on {http}, but is not ready. \
+                 Correct the cause, and restart it"
+            );
+            state.hosted.health.set_state(ApplicationState::SetupFailed);
+        }
     }
 
     /// Runs the shutdown hooks, for at most `timeout` together.
     pub(crate) async fn shut_down(self, state: &NodeState, store: Store, timeout: Duration) {
+        let is_stale = state.hosted.health.is_refused();
         let hooks = async {
-            for hook in self.shutdown_hooks {
+            for hook in self.shutdown_hooks.into_iter().filter(|_| !is_stale) {
                 let task = state.hosted.runtime.spawn(hook(store.clone()));
                 if let Err(error) = task.await.unwrap_or_else(|panic| Err(panic.into())) {
                     tracing::error!("a shutdown hook failed: {:#}", anyhow!(error));

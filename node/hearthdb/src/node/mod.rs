@@ -228,6 +228,7 @@ impl Serving {
         let open = |it| open_store(options, self.http_address, security, state, notify, it);
         let mut opening = FuturesUnordered::from_iter(peer_listener.map(open));
         let failure = loop {
+            let has_jobs_to_start = store.is_some() && application.jobs.is_some();
             tokio::select! {
                 () = &mut shutdown => break None,
                 Some(reason) = compute_only::wait_for_failure(state) => {
@@ -268,17 +269,17 @@ impl Serving {
                     tracing::error!(reason, "the store failed; shutting down");
                     break Some(NodeError::new(Kind::Store, anyhow!("the store failed: {reason}")));
                 }
-            }
-            if let Some(store) = &store
-                && let Some(jobs) = application.jobs.take()
-            {
-                self.tasks.extend(jobs.spawn(&JobHost {
-                    node: Arc::clone(state),
-                    scheduler: Arc::clone(&context.scheduler),
-                    raft: Arc::clone(store),
-                    stop: StopSignal(stop.subscribe()),
-                    shutdown_timeout: options.shutdown_timeout,
-                }));
+                true = state.hosted.health.wait_for_admission(), if has_jobs_to_start => {
+                    if let Some((store, jobs)) = store.as_ref().zip(application.jobs.take()) {
+                        self.tasks.extend(jobs.spawn(&JobHost {
+                            node: Arc::clone(state),
+                            scheduler: Arc::clone(&context.scheduler),
+                            raft: Arc::clone(store),
+                            stop: StopSignal(stop.subscribe()),
+                            shutdown_timeout: options.shutdown_timeout,
+                        }));
+                    }
+                }
             }
         };
         application.setup.abort_all();

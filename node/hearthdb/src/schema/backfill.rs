@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::schema::batch::{BatchWriter, OUTAGE_DELAY};
 use crate::schema::guard::ReleaseGuard;
+use crate::schema::history::Unit;
 use crate::schema::scan::{
     self, PAGE_ROWS, Pass, Report, Row, current_rows, describe_undecodable, test_rows,
 };
@@ -108,15 +109,21 @@ impl BackfillTask {
         }
     }
 
+    /// Reports that the backfill does not run, because the release is stale.
+    pub(super) fn cancel(mut self) {
+        self.report.stop();
+        self.end_first_pass();
+    }
+
     async fn run(mut self) {
         let guard = self.writer.guard.clone();
-        tokio::select! {
-            () = guard.wait_until_stale() => {}
-            () = self.make_passes() => {}
-        }
-        if self.node.hosted.table_scans.is_stale() {
-            self.report.stop();
-            self.end_first_pass();
+        let is_stale = !self.node.hosted.health.wait_for_admission().await
+            || tokio::select! {
+                is_stale = guard.wait_until_stale(Unit::Build) => is_stale,
+                () = self.make_passes() => false,
+            };
+        if is_stale {
+            self.cancel();
         }
     }
 
@@ -131,7 +138,7 @@ impl BackfillTask {
         let node = Arc::clone(&self.node);
         let raft = scan::wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
-        while !node.is_stopping() && !node.hosted.table_scans.is_stale() {
+        while !node.is_stopping() {
             let Err(error) = self.watch_and_scan(raft).await else { continue };
             if !node.is_stopping() && log_throttle.should_log(self.name) {
                 tracing::warn!(backfill = self.name, "the backfill starts a new pass: {error:#}");
@@ -146,7 +153,9 @@ impl BackfillTask {
     async fn watch_and_scan(&mut self, raft: &RaftStore) -> anyhow::Result<()> {
         // The pass must see the writes that this node has missed.
         raft.linearizable_view().await?;
-        if self.writer.guard.check().await? {
+        if self.writer.guard.check(Unit::Build).await? {
+            // The guard is about to end the task.
+            sleep(OUTAGE_DELAY).await;
             return Ok(());
         }
         let table = self.report.status.table.clone();

@@ -12,8 +12,8 @@ use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, Pages};
 use hearthdb_store::{Code, Error, Store, Transaction};
 use tokio::time::sleep;
 
-use crate::schema::guard::ReleaseGuard;
-use crate::schema::release::{ReleaseRecord, add_release};
+use crate::schema::guard::{ReleaseGuard, read_history};
+use crate::schema::history::Unit;
 use crate::schema::scan::{describe, describe_panic};
 
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(1);
@@ -91,7 +91,8 @@ impl BatchWriter {
         let keys = Arc::<[String]>::from(batch);
         Box::pin(async move {
             let transaction = store.transact_page(async move |tx| {
-                if guard.is_stale_in(tx).await? {
+                let history = read_history(tx).await?;
+                if guard.is_stale(&history, Unit::Build) {
                     return Err(BatchError::Stale);
                 }
                 let mut outcomes = Vec::new();
@@ -105,7 +106,7 @@ impl BatchWriter {
                 // Its changes need protection even if this release never passes the row check.
                 let mut all_outcomes = outcomes.iter().chain(&earlier_outcomes);
                 if all_outcomes.any(|outcome| matches!(outcome, FillOutcome::Changed)) {
-                    add_release(tx, ReleaseRecord::unchecked(guard.version)).await?;
+                    guard.record_start(tx, &history).await?;
                 }
                 Ok(outcomes)
             });

@@ -211,7 +211,7 @@ impl Build {
                 self.report(&status);
                 Ok(())
             }
-            _ if started < self.retry_at => return,
+            _ if started < self.retry_at || !node.hosted.health.is_admitted() => return,
             Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
                 self.build(rows, store, Some(reason)).await
             }

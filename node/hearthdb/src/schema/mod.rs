@@ -1,19 +1,20 @@
 //! The tables, indexes and backfills that an application declares, and what a start does with them.
 //!
-//! 1. The [`indexes`] are built and each [`backfill`] makes its first pass, in the order of their
+//! 1. The [`guard`] admits the release, unless the [`history`] says that it is stale.
+//! 2. The [`indexes`] are built and each [`backfill`] makes its first pass, in the order of their
 //!    declaration, and the search indexes catch up meanwhile. The setup then runs, and may
 //!    declare more.
-//! 2. A [`release`] that the cluster has not seen must pass the [`row_check`].
-//! 3. The node records the release and the [`catalog`] of its tables, and serves the application.
-//!
-//! A release that two newer versions have followed changes no row: see [`guard`].
+//! 3. A [`release`] that the cluster has not seen must pass the [`row_check`].
+//! 4. The node records the release and the [`catalog`] of its tables, and serves the application.
 //!
 //! Both the backfills and the check read this node's copy of the rows, through [`scan`].
 
 pub(crate) mod backfill;
 mod batch;
 pub(crate) mod catalog;
+mod fingerprint;
 pub(crate) mod guard;
+pub(crate) mod history;
 mod indexes;
 pub(crate) mod release;
 mod row_check;
@@ -49,10 +50,11 @@ pub(crate) struct Schema {
     /// Each has the prefix of its table.
     pub(crate) annotations: Vec<(String, Annotation)>,
     pub(crate) steps: Vec<Step>,
-    /// The searches that have not been started, or the reasons why they are invalid.
+    /// The searches, or the reasons why they are invalid.
     pub(crate) searches: Vec<Result<SearchDeclaration, String>>,
-    /// The number of steps that have been started.
+    /// The numbers of steps and searches that have been started.
     started_steps: usize,
+    started_searches: usize,
 }
 
 pub(crate) enum Step {
@@ -101,8 +103,8 @@ impl Schema {
     }
 
     /// Registers the new indexes with `node` at once. The result waits until they are ready and the new
-    /// backfills have made a pass, and leaves tasks that keep both in force. It fails if an index must
-    /// not be created.
+    /// backfills have made a pass, and leaves tasks that keep both in force. It fails if the release is
+    /// stale, or an index must not be created.
     pub(crate) fn start(
         &mut self,
         node: &Arc<NodeState>,
@@ -134,10 +136,18 @@ impl Schema {
         }
         groups.push(builds);
         self.started_steps = self.steps.len();
-        let searches = Vec::from_iter(self.searches.drain(..).flatten().map(|start| start(node)));
-        let is_compute_only = node.store.is_compute_only;
+        let searches = self.searches.iter().skip(self.started_searches).flatten();
+        let searches = Vec::from_iter(searches.cloned());
+        self.started_searches = self.searches.len();
+        let node = Arc::clone(node);
+        let guard = guard.clone();
         async move {
-            if is_compute_only {
+            if let Err(stale) = guard.wait_for_admission(&node).await {
+                backfills.into_iter().for_each(BackfillTask::cancel);
+                return Err(stale);
+            }
+            let searches = Vec::from_iter(searches.iter().map(|search| (search.start)(&node)));
+            if node.store.is_compute_only {
                 return Ok(());
             }
             // A program that must be corrected should change nothing.
@@ -164,10 +174,9 @@ impl Schema {
         skips_row_check: bool,
     ) -> impl Future<Output = ()> + use<> {
         let release = if self.is_empty() || node.store.is_compute_only {
-            admit_without_tables(guard);
+            admit_without_tables(node, guard);
             None
         } else {
-            tokio::spawn(guard.clone().wait_until_stale());
             Some(Release::new(self, guard))
         };
         let tables = self.tables.clone();
@@ -179,21 +188,23 @@ impl Schema {
                 tracing::warn!("skip_row_check is set, so requests may fail on unreadable rows");
                 release = release.without_row_check();
             }
-            if release.is_recorded().await {
-                // This needs a quorum, which a restart does not wait for.
-                return release.record_tables_in_background();
+            // A restart does not wait for a quorum.
+            if !release.is_recorded().await {
+                if !skips_row_check {
+                    row_check::wait_until_passed(&node, &tables, &indexes).await;
+                }
+                if node.hosted.health.wait_for_admission().await {
+                    release.record().await;
+                }
             }
-            if !skips_row_check {
-                row_check::wait_until_passed(&node, &tables, &indexes).await;
-            }
-            release.record_with_tables().await;
+            tokio::spawn(async move { release.maintain(&node).await });
         }
     }
 }
 
 /// Like [`Schema::admit`], for a release that has no rows to check, and so need not wait.
-pub(crate) fn admit_without_tables(guard: ReleaseGuard) {
-    tokio::spawn(Release::record_without_tables(guard));
+pub(crate) fn admit_without_tables(node: &Arc<NodeState>, guard: ReleaseGuard) {
+    tokio::spawn(Release::record_without_tables(Arc::clone(node), guard));
 }
 
 fn refusal(reason: impl ToString) -> NodeError {

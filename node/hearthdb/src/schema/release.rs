@@ -6,21 +6,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::{self, Read};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hearthdb_api::tables::TableInfo;
-use hearthdb_server::request::health::wait_until_ready;
+use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::{Code, Error, Key, Result, Transaction};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::schema::guard::ReleaseGuard;
+use crate::schema::guard::{ReleaseGuard, has_history, read_history, write_history};
+use crate::schema::history::Unit;
 use crate::schema::{Schema, Step, catalog};
 
-/// The latest releases, in the order of their first start.
+/// The latest builds that have passed the row check, in the order of their first start. The nodes of
+/// Hearth 0.7.0 take the order of the versions from it.
 pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
-/// A version that has been dropped counts as new. Each transaction of a backfill decodes the list.
 const RELEASES_MAX: usize = 1000;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The beginning of an executable has its build ID, the linker's hash of all of it. Without one, it still
@@ -79,7 +80,7 @@ impl Release {
     pub(super) fn new(schema: &Schema, guard: ReleaseGuard) -> Self {
         // Only the same executable must get the same result, so the algorithm may change.
         let mut hasher = DefaultHasher::new();
-        EXECUTABLE_HASH.hash(&mut hasher);
+        guard.identity().hash(&mut hasher);
         for table in &schema.tables {
             (&table.prefix, &table.type_name, &table.info.columns).hash(&mut hasher);
         }
@@ -116,48 +117,56 @@ impl Release {
 
     /// Records a release that declares no table, if earlier ones are listed, because it counts against
     /// them too. An application that has never declared a table gets no keys.
-    pub(super) async fn record_without_tables(guard: ReleaseGuard) {
-        wait_until_ready(&guard.node, &["disk"]).await;
-        let has_list = guard.node.upgrade().is_some_and(|node| {
-            let view = node.store.get().and_then(|store| store.unchecked_view().ok());
-            view.is_some_and(|view| view.get(RELEASES.as_str()).is_some())
-        });
-        if has_list {
+    pub(super) async fn record_without_tables(node: Arc<NodeState>, guard: ReleaseGuard) {
+        let is_admitted = node.hosted.health.wait_for_admission().await;
+        if is_admitted && node.store.get().is_some_and(|raft| has_history(raft)) {
             let record = ReleaseRecord::unchecked(guard.version);
-            let release = Self { record: record.clone(), tables: BTreeMap::new(), guard };
-            release.write_until_done(Some(record)).await;
-            release.guard.wait_until_stale().await;
+            Self { record, tables: BTreeMap::new(), guard }.maintain(&node).await;
         }
-    }
-
-    pub(super) fn record_tables_in_background(self) {
-        tokio::spawn(async move { self.write_until_done(None).await });
     }
 
     /// Does not hold up the node if that fails, as on a full store.
-    pub(super) async fn record_with_tables(self) {
-        let record = Some(self.record.clone());
-        if let Err(error) = self.write(record.clone()).await {
+    pub(super) async fn record(&self) {
+        if let Err(error) = self.write().await {
             tracing::warn!(%error, "cannot record this release yet; a restart would check it again");
-            tokio::spawn(async move { self.write_until_done(record).await });
         }
     }
 
-    async fn write_until_done(&self, record: Option<ReleaseRecord>) {
-        while let Err(error) = self.write(record.clone()).await {
+    /// Records the release, keeps it counting while it runs here, and reports when it becomes stale.
+    pub(super) async fn maintain(self, node: &NodeState) {
+        if !node.hosted.health.wait_for_admission().await {
+            return;
+        }
+        let keep_recorded = async {
+            self.write_until_done().await;
+            while self.guard.wait_until_rolled_back().await {
+                self.write_until_done().await;
+            }
+        };
+        tokio::join!(keep_recorded, self.guard.wait_until_stale(Unit::Release));
+    }
+
+    async fn write_until_done(&self) {
+        while let Err(error) = self.write().await {
             tracing::debug!(%error, "cannot record this release and its tables yet");
             sleep(RETRY_DELAY).await;
         }
     }
 
-    async fn write(&self, record: Option<ReleaseRecord>) -> Result<()> {
+    async fn write(&self) -> Result<()> {
+        let members = self.guard.members().await?;
         let tables = self.tables.clone();
+        let record = self.record.clone();
         let guard = self.guard.clone();
         let transaction = self.guard.store.transact(async move |tx| {
-            if guard.is_newest_in(tx).await? {
+            let stored = read_history(tx).await?;
+            let mut history = stored.clone();
+            history.start(&guard.identity(), members.own_id);
+            members.detect_rollback(&mut history);
+            write_history(tx, &stored, &history);
+            if guard.owns_catalog(&history) {
                 catalog::update(tx, &tables).await?;
             }
-            let Some(record) = record else { return Ok(()) };
             add_release(tx, record).await
         });
         transaction.await
@@ -183,13 +192,14 @@ fn least_needed(releases: &[ReleaseRecord]) -> usize {
     releases.iter().position(|record| !seen.insert(&record.version)).unwrap_or(0)
 }
 
-/// Explains an error in reading [`RELEASES`]. An invalid list is not replaced by an empty one, with which
-/// a stale release would count as new.
+/// Explains an error in reading a list of releases. An invalid one is not replaced by an empty one, with
+/// which a stale release would count as new.
 pub(super) fn with_remedy(error: Error) -> Error {
     if error.code() != Code::UnexpectedValue {
         return error;
     }
-    let detail = "the key hearth/releases is not a list of releases, so no backfill runs. Put back a \
-        value from `hearth kv history hearth/releases`, or delete the key to forget them";
+    let detail = "the key hearth/releases or hearth/releases/builds is not a list of releases, so no \
+        release starts and no backfill runs. Put back a value from its history, as from \
+        `hearth kv history hearth/releases`, or delete both keys to forget the releases";
     Error::new(Code::UnexpectedValue, detail).with_cause(error)
 }

@@ -127,6 +127,11 @@ impl Exchange {
 
     async fn run(&self, span: Option<Box<Span>>, handler: &mut RouteFuture<!>) -> Response {
         let (node, started) = (&self.connection.server.node, Instant::now());
+        if node.hosted.health.is_refused() {
+            // The router was started before the node knew.
+            let detail = "this node runs a stale release. Retry on another";
+            return Error::new(Code::NoLeader, detail).into_response();
+        }
         let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
         let handler = poll_fn(|context| {
             node.hosted.health.progress.record();

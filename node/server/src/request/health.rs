@@ -5,13 +5,17 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use crate::request::node_state::NodeState;
-use crate::status::application_health::ApplicationState;
+use crate::status::application_health::{ApplicationState, STALE_REASON};
 
 /// The topic of the query that [`readiness`] responds to.
 pub const READINESS_TOPIC: &str = "readiness";
 pub const READY: &str = "ready";
 pub const STOPPING: &str = "stopping";
 pub const UNREADY: &str = "unready";
+
+/// The reason why the application waits while it is neither admitted nor refused.
+pub(crate) const UNCONFIRMED_REASON: &str =
+    "the cluster has yet to confirm that this release is not stale. That needs a quorum";
 
 /// The names of the `/readyz` checks: those of [`ready_checks`] in order, and [`application_check`].
 pub const CHECK_NAMES: [&str; 10] = [
@@ -34,7 +38,9 @@ pub fn application_check(node: &NodeState) -> Option<Check> {
     let is_withdrawn = health.state() == ApplicationState::Blocked
         && health.has_substitute.load(Ordering::Relaxed);
     let reason = "the application's threads are blocked. See this node's log";
-    setup_check(node).or_else(|| is_withdrawn.then(|| ("application", Err(reason.to_owned()))))
+    setup_check(node)
+        .or_else(|| (!health.is_admitted()).then(|| ("setup", Err(UNCONFIRMED_REASON.to_owned()))))
+        .or_else(|| is_withdrawn.then(|| ("application", Err(reason.to_owned()))))
 }
 
 /// Returns a failing check until the application's setup has succeeded. The probes are public, so it
@@ -46,8 +52,12 @@ pub fn setup_check(node: &NodeState) -> Option<Check> {
              node"
                 .to_owned()
         }
+        ApplicationState::Stale => STALE_REASON.to_owned(),
         ApplicationState::StoreOnly => "store_only is set, so the application is off".to_owned(),
         _ if !node.hosted.is_setting_up.load(Ordering::Relaxed) => return None,
+        _ if !node.hosted.health.is_admitted() => {
+            format!("the application's setup has not finished: {UNCONFIRMED_REASON}")
+        }
         _ => {
             let store = node.store.get();
             let index = store.and_then(|it| node.hosted.indexes.unready_reason(&*it.unchecked_view().ok()?));

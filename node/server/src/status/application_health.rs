@@ -8,6 +8,11 @@ use hearthdb_monitoring::metrics::gauge_vec;
 use prometheus::{IntGaugeVec, Registry};
 use tokio::sync::watch;
 
+/// The reason why a node with [`ApplicationState::Stale`] is not ready, and the remedy.
+pub const STALE_REASON: &str = "this release is stale: two later ones have started in the cluster, and it \
+    could undo their changes. The node runs only the store. Deploy the newest release, or give this one \
+    a new version. To run it anyway, save a backup, and restart with --force-backfills";
+
 /// The condition of the application. One whose setup is in progress counts as running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ApplicationState {
@@ -15,15 +20,18 @@ pub enum ApplicationState {
     /// Its runtime makes no progress.
     Blocked,
     SetupFailed,
+    /// Its release was stale when the node started.
+    Stale,
     /// The setting `store_only` keeps it from starting.
     StoreOnly,
 }
 
 impl ApplicationState {
-    const LABELS: [(Self, &str); 4] = [
+    const LABELS: [(Self, &str); 5] = [
         (Self::Running, "running"),
         (Self::Blocked, "blocked"),
         (Self::SetupFailed, "setup_failed"),
+        (Self::Stale, "stale"),
         (Self::StoreOnly, "store_only"),
     ];
 }
@@ -53,17 +61,23 @@ pub struct ApplicationHealth {
     /// Whether another member could serve the requests of this node while it is blocked.
     pub has_substitute: AtomicBool,
     state: watch::Sender<ApplicationState>,
+    /// Whether the release may write. Its changes also announce `is_refused`.
+    is_admitted: watch::Sender<bool>,
+    /// Whether the release is stale. Every request reads it, so it needs no lock.
+    is_refused: AtomicBool,
     gauges: IntGaugeVec,
 }
 
 impl ApplicationHealth {
     pub(crate) fn register(registry: &Registry) -> prometheus::Result<Self> {
         let help = "1 for the state of this node's application, and 0 for the others: running, \
-                    blocked, setup_failed and store_only.";
+                    blocked, setup_failed, stale and store_only.";
         let health = Self {
             progress: Progress::default(),
             has_substitute: AtomicBool::new(false),
             state: watch::Sender::new(ApplicationState::Running),
+            is_admitted: watch::Sender::new(true),
+            is_refused: AtomicBool::new(false),
             gauges: gauge_vec(registry, "hearth_application_state", help, "state")?,
         };
         health.set_state(ApplicationState::Running);
@@ -79,6 +93,35 @@ impl ApplicationHealth {
             self.gauges.with_label_values(&[label]).set((other == state).into());
         }
         self.state.send_replace(state);
+    }
+
+    /// Returns whether the cluster has confirmed that the release is not stale.
+    pub fn is_admitted(&self) -> bool {
+        *self.is_admitted.borrow() && !self.is_refused()
+    }
+
+    pub fn set_admitted(&self, is_admitted: bool) {
+        self.is_admitted.send_replace(is_admitted);
+    }
+
+    #[inline]
+    pub fn is_refused(&self) -> bool {
+        self.is_refused.load(Relaxed)
+    }
+
+    /// Turns a stale release off until the node restarts.
+    pub fn refuse(&self) {
+        self.set_state(ApplicationState::Stale);
+        self.is_refused.store(true, Relaxed);
+        self.set_admitted(false);
+    }
+
+    /// Returns `true` once the release is admitted, or `false` once it is refused.
+    pub async fn wait_for_admission(&self) -> bool {
+        let is_decided = |is_admitted: &bool| *is_admitted || self.is_refused();
+        // This cannot fail, because `self` owns the sender.
+        drop(self.is_admitted.subscribe().wait_for(is_decided).await);
+        !self.is_refused()
     }
 
     /// Waits until the application is in `state`.

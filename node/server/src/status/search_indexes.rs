@@ -17,7 +17,15 @@ use crate::request::node_state::NodeState;
 pub const TOPIC: &str = "search_indexes";
 
 /// Starts an index on a node. The future waits until it is ready or has failed.
-pub type SearchDeclaration = Box<dyn FnOnce(&Arc<NodeState>) -> BoxFuture<'static, ()> + Send>;
+type Start = dyn Fn(&Arc<NodeState>) -> BoxFuture<'static, ()> + Send + Sync;
+
+/// A search that an application declares.
+#[derive(Clone)]
+pub struct SearchDeclaration {
+    /// Such as `notes/:search:title,body:by:user`.
+    pub name: String,
+    pub start: Arc<Start>,
+}
 
 /// The indexes by their names.
 pub struct SearchIndexes {

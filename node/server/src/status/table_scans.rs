@@ -2,7 +2,7 @@
 //!
 //! They keep no state in the store, so the status of a cluster comes from its members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ impl TableScans {
         *self.failure.lock() = failure;
     }
 
-    /// Returns whether two newer versions have followed this node's release, so that it runs no backfill.
+    /// Returns whether this node's release or build is stale, so that it runs no backfill.
     pub fn is_stale(&self) -> bool {
         self.is_stale.load(Ordering::Relaxed)
     }
@@ -173,4 +173,14 @@ pub async fn query_stale_members(store: &RaftStore) -> Vec<String> {
     };
     let names = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
     names.into_iter().flatten().collect()
+}
+
+/// Returns the IDs of the members that do not respond.
+pub async fn query_unreachable_members(store: &RaftStore) -> BTreeSet<u64> {
+    let query = |(id, _)| async move {
+        let response = store.query_member(id, STALE_TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
+        response.is_err().then_some(id)
+    };
+    let ids = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
+    ids.into_iter().flatten().collect()
 }

@@ -108,7 +108,7 @@ impl LocalStore {
         }
     }
 
-    /// Returns a store whose transactions never wait for an index.
+    /// Returns a store whose transactions never wait for an index, nor for the release's admission.
     pub fn for_backfills(scheduler: &Arc<Scheduler>) -> Store {
         let authorization = Authorization::application("(backfill)");
         let plain = Self::plain(scheduler, authorization);
@@ -313,12 +313,17 @@ impl LocalStore {
         self.writes.other.load(Ordering::Relaxed) == 0
     }
 
-    /// Runs `write`, and counts it for [`LocalStore::has_written`] unless it has had no effect.
+    /// Runs `write` once the release is admitted, and counts it for [`LocalStore::has_written`] unless it
+    /// has had no effect.
     pub(super) async fn count_write(
         &self,
         kind: WriteKind,
         write: impl Future<Output = Result<Written, Problem>>,
     ) -> Result<Written, Problem> {
+        let unadmitted = self.scheduler.node.upgrade().filter(|it| !it.hosted.health.is_admitted());
+        if let Some(node) = unadmitted.filter(|_| !self.is_backfill) {
+            Box::pin(setup::wait_for_admission(&node)).await?;
+        }
         let handler = with_handler(Arc::clone);
         let counts = &handler.as_deref().or(self.parent.as_deref()).unwrap_or(self).writes;
         let count = if kind == WriteKind::ExactlyOnce { &counts.once } else { &counts.other };

@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearthdb_state::state::contents::State;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::request::health::wait_until_ready;
+use crate::request::health::{UNCONFIRMED_REASON, wait_until_ready};
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Outcome, Problem};
+use crate::status::application_health::STALE_REASON;
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -26,6 +27,19 @@ fn is_setting_up(node: &NodeState) -> bool {
 pub(super) async fn wait_for_store(node: &Weak<NodeState>) {
     if node.upgrade().is_some_and(|node| is_setting_up(&node) && node.store.get().is_none()) {
         wait_until_ready(node, &["disk"]).await;
+    }
+}
+
+/// Waits until the release may write, as long as a call waits for a leader. Fails if it is stale.
+pub(super) async fn wait_for_admission(node: &NodeState) -> Result<(), Problem> {
+    loop {
+        let admission = node.hosted.health.wait_for_admission();
+        match timeout(node.timeouts.request_timeout, admission).await {
+            Ok(true) => return Ok(()),
+            Ok(false) => return Err(Problem::new(Code::NoLeader, STALE_REASON)),
+            Err(_) if is_setting_up(node) => {}
+            Err(_) => return Err(Problem::new(Code::NoLeader, UNCONFIRMED_REASON)),
+        }
     }
 }
 

@@ -15,6 +15,8 @@ use serde::de::{
 pub(crate) const STRING: &str = "a string";
 pub(crate) const BOOLEAN: &str = "a boolean";
 pub(crate) const INTEGER: &str = "an integer";
+/// In a path, this stands for any element of a list, or any value of a map.
+pub(crate) const ELEMENT: &str = "\u{1}";
 const ARRAY: Kind = Kind::Other("an array");
 const OBJECT: Kind = Kind::Other("an object");
 
@@ -204,7 +206,6 @@ impl<'de> Deserializer<'de> for Probe<'_> {
     record!(Kind::Scalar(STRING), visit_str(sample_text(type_name::<V::Value>())):
         deserialize_str deserialize_string);
     record!(Kind::Float, visit_f64(1.0): deserialize_f32 deserialize_f64);
-    record!(ARRAY, visit_unit(): deserialize_seq);
     record!(Kind::Unknown, visit_str(sample_text(type_name::<V::Value>())): deserialize_any);
 
     serde::forward_to_deserialize_any!(bytes byte_buf unit unit_struct identifier ignored_any);
@@ -235,7 +236,19 @@ impl<'de> Deserializer<'de> for Probe<'_> {
         self.deserialize_tuple(length, visitor)
     }
 
-    fn deserialize_map<V: Visitor<'de>>(self, _: V) -> Visited<'de, V> {
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        if let [ELEMENT, rest @ ..] = self.path {
+            return visitor.visit_seq(Element(Some(Probe::new(rest, self.shape))));
+        }
+        self.shape.type_name = type_name::<V::Value>();
+        self.shape.kind = ARRAY.refine(self.shape.type_name);
+        visitor.visit_unit()
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Visited<'de, V> {
+        if let [ELEMENT, rest @ ..] = self.path {
+            return visitor.visit_map(Element(Some(Probe::new(rest, self.shape))));
+        }
         let kind = if self.path.is_empty() { OBJECT } else { Kind::Unknown };
         self.stop(kind)
     }
@@ -293,6 +306,35 @@ impl<'de> MapAccess<'de> for RepeatedField<'_> {
 
     fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Stop> {
         seed.deserialize(self.value.take().ok_or_else(Stop::default)?)
+    }
+}
+
+/// A list or a map, which fails after its first element.
+struct Element<'a>(Option<Probe<'a>>);
+
+impl<'de> SeqAccess<'de> for Element<'_> {
+    type Error = Stop;
+
+    fn next_element_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        self.next_value_seed(seed).map(Some)
+    }
+}
+
+impl<'de> MapAccess<'de> for Element<'_> {
+    type Error = Stop;
+
+    fn next_key_seed<S: DeserializeSeed<'de>>(
+        &mut self,
+        seed: S,
+    ) -> Result<Option<S::Value>, Stop> {
+        seed.deserialize(Probe::new(&[], &mut Shape::default())).map(Some)
+    }
+
+    fn next_value_seed<S: DeserializeSeed<'de>>(&mut self, seed: S) -> Result<S::Value, Stop> {
+        seed.deserialize(self.0.take().ok_or_else(Stop::default)?)
     }
 }
 

@@ -15,13 +15,16 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::row::{Fields, to_object};
-use crate::index::probe::{BOOLEAN, INTEGER, Kind, STRING, probe};
+use crate::index::probe::{BOOLEAN, ELEMENT, INTEGER, Kind, STRING, probe};
 use crate::value::round_trip;
 
 /// Maximum size of a default's JSON. A larger one is unknown, which keeps the catalog small.
 pub(super) const DEFAULT_BYTES_MAX: usize = 1024;
 /// Maximum number of names in the path of a sample, which ends the search in a recursive type.
 const DEPTH_MAX: usize = 5;
+
+/// Maximum number of names in a path of [`field_paths`].
+const PATH_NAMES_MAX: usize = 8;
 
 /// Two years, which includes a default such as an expiry in one.
 const NEAR_NOW_SECONDS: u64 = 2 * 366 * 86_400;
@@ -90,6 +93,32 @@ pub(super) fn describe<T: Serialize + DeserializeOwned>() -> TableInfo {
         }
     }
     info
+}
+
+/// Returns the paths of the fields below `path`, including those within lists and maps.
+pub(super) fn field_paths<'a, T: DeserializeOwned>(path: &[&'a str]) -> Vec<Vec<&'a str>> {
+    let mut paths = Vec::new();
+    // Each path has the fields of the structs above it, which end the search in a recursive type.
+    let mut pending = vec![(path.to_vec(), Vec::new())];
+    while let Some((path, mut ancestors)) = pending.pop() {
+        let is_container = matches!(probe::<T>(&path).kind, Kind::Other(_));
+        let fields = field_names::<T>(&path);
+        if !is_container || path.len() >= PATH_NAMES_MAX || ancestors.contains(&fields) {
+            continue;
+        }
+        if fields.is_empty() {
+            let element = [&path[..], &[ELEMENT]].concat();
+            pending.extend(probe::<T>(&element).is_found.then_some((element, ancestors)));
+            continue;
+        }
+        ancestors.push(fields);
+        for &field in fields {
+            let path = [&path[..], &[field]].concat();
+            paths.push(path.clone());
+            pending.push((path, ancestors.clone()));
+        }
+    }
+    paths
 }
 
 /// Returns the fields and aliases of the struct at `path`. Any other type has none.

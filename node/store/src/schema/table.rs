@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::cell::{abbreviate, has_type};
-use super::inference::{DEFAULT_BYTES_MAX, describe};
+use super::inference::{DEFAULT_BYTES_MAX, describe, field_paths};
 use super::row::{Fields, column_error};
 use crate::name::decode_name;
 use crate::value::{canonical, decode};
@@ -111,6 +111,8 @@ pub struct TableDeclaration {
     pub type_name: String,
     /// Its entry in the catalog.
     pub info: TableInfo,
+    /// The stored names of its fields at any depth, such as `["address", "city"]`, as far as they are known.
+    pub field_paths: Vec<Vec<&'static str>>,
     decode: fn(&str, usize, &[u8]) -> Result<()>,
     decode_value: fn(&str) -> serde_json::Result<()>,
 }
@@ -119,19 +121,21 @@ impl TableDeclaration {
     /// Describes `table`.
     pub fn new<T: Serialize + DeserializeOwned, K: Name>(table: &Table<T, K>) -> Self {
         // Code that trusts its input may panic on a sample.
-        let columns = catch_unwind(describe::<T>).unwrap_or_else(|_| {
+        let inspect = || (describe::<T>(), field_paths::<T>(&[]));
+        let (columns, field_paths) = catch_unwind(inspect).unwrap_or_else(|_| {
             tracing::warn!(
                 table = table.prefix(),
                 "the type of the rows has panicked on a sample value, so the columns are unknown. \
                  Return an error from its Deserialize instead"
             );
-            TableInfo::default()
+            Default::default()
         });
         let (key, key_column_types) = K::key_types().into_iter().unzip();
         Self {
             prefix: table.prefix().to_owned(),
             type_name: format!("Table<{}, {}>", type_name::<T>(), type_name::<K>()),
             info: TableInfo { key, key_column_types, has_application: true, ..columns },
+            field_paths,
             decode: |key, prefix_bytes, json| {
                 decode_name::<K>(key, prefix_bytes)?;
                 decode::<T>(key, json).map(drop)

@@ -53,7 +53,8 @@ async fn a_release_waits_for_unreadable_rows_only_until_it_has_passed() -> Resul
     let scans = table_scans(&cluster, 1).await;
     assert_eq!((&scans[0]["node"], &scans[0]["rows_failed"]), (&json!("n1"), &json!(2)));
     let own_rows = store.list(Table::<Value>::new("hearth/")).await?;
-    assert!(own_rows.iter().all(|row| row.revision < revision), "the check has written");
+    let written = own_rows.iter().filter(|row| row.revision > revision).map(|row| &row.name);
+    assert_eq!(Vec::from_iter(written), ["releases/builds"]);
 
     // The old release has passed before, although it cannot read `users/count` either.
     cluster.upgrade_node(0, old).await.unwrap();
@@ -75,7 +76,7 @@ async fn a_skipped_check_is_not_recorded_as_passed() -> Result<()> {
     cluster.upgrade(new).await.unwrap();
     let own_rows = cluster.store(0).list(Table::<Value>::new("hearth/")).await?;
     assert_eq!(own_rows[0].value, json!([{"version": "0", "hash": ""}]));
-    assert_eq!(own_rows[1].name, "tables/users/");
+    assert_eq!(own_rows[2].name, "tables/users/");
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! A release that two newer versions have followed runs no backfill.
+//! A release that two later ones have followed changes nothing.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::routing::get;
 use hearth::testing::Cluster;
-use hearth::{App, Key, Result, Table, Transaction};
+use hearth::{App, Key, NodeErrorKind, Result, Table, Transaction};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -14,7 +14,8 @@ use super::{JSON, stored, table_scans};
 use crate::{api, client, logs, start, wait_until};
 
 const RELEASES: Key<Vec<Value>> = Key::new("hearth/releases");
-const CATALOG_ENTRY: Key<Value> = Key::new("hearth/tables/users/");
+const BUILDS: Key<Vec<Value>> = Key::new("hearth/releases/builds");
+const STARTS: Key<i64> = Key::new("starts");
 const JOB_VERSION: Key<String> = Key::new("job-version");
 
 #[derive(Serialize, Deserialize)]
@@ -51,14 +52,39 @@ fn first() -> App {
         })
 }
 
-/// Has the version of [`first`], and declares its backfill in the setup.
-fn first_rebuilt() -> App {
-    App::new("bank", "stale-9")
-        .setup(async |app, (), _| Ok(app.backfill("rebuilt", OLD_USERS, is_unconverted, convert)))
+/// Has the version of [`first`], and writes in its setup.
+fn first_with_setup() -> App {
+    let app = App::new("bank", "stale-9").on_shutdown(async |store| {
+        store.add(STARTS, 1).await?;
+        Ok(())
+    });
+    app.setup(async |app, (), node| {
+        node.store().add(STARTS, 1).await?;
+        let app = app.index(OLD_USERS.unique::<i64>(&["cents"]));
+        Ok(app.backfill("rebuilt", OLD_USERS, is_unconverted, convert))
+    })
+}
+
+/// Has the version of [`first`], and neither a table nor a setup.
+fn first_without_tables() -> App {
+    App::new("bank", "stale-9").serve(Router::new().route("/", get("first")))
 }
 
 fn later(version: &'static str) -> impl Fn() -> App + Send + Sync {
     move || App::new("bank", version).table(Table::<User, u64>::new("users/"))
+}
+
+async fn assert_refused(cluster: &mut Cluster, node: usize, release: fn() -> App) {
+    let error = cluster.upgrade_node(node, release).await.unwrap_err();
+    assert_eq!(error.kind(), NodeErrorKind::Application);
+    assert!(error.to_string().contains("--force-backfills"), "{error}");
+    let readiness = api(cluster, node).get("/readyz").await.unwrap();
+    assert!(readiness.status == 503 && readiness.text().contains("is stale"));
+}
+
+async fn revision(cluster: &Cluster, node: usize) -> Value {
+    cluster.store(node).get(STARTS).await.unwrap();
+    api(cluster, node).get_json("/v1/cluster").await.unwrap()["revision"].take()
 }
 
 /// Stores a row as the third release does, which has abandoned `balance`.
@@ -68,6 +94,10 @@ async fn deposit(cluster: &Cluster) {
 
 async fn stale_release_nodes(cluster: &Cluster, node: usize) -> Value {
     api(cluster, node).get_json("/v1/cluster").await.unwrap()["stale_release_nodes"].take()
+}
+
+async fn has_stopped(cluster: &Cluster) -> bool {
+    table_scans(cluster, 0).await[0]["state"] == "stopped"
 }
 
 async fn assert_stale(cluster: &Cluster) {
@@ -82,25 +112,27 @@ async fn assert_backfill_has_run(cluster: &Cluster) {
 }
 
 #[tokio::test]
-async fn a_stale_release_serves_but_changes_no_row() -> Result<()> {
+async fn a_stale_release_runs_only_the_store() -> Result<()> {
     logs::collect();
     let mut cluster = start(1, first, &[]).await;
     cluster.upgrade(later("2")).await.unwrap();
     cluster.upgrade(later("1")).await.unwrap();
     deposit(&cluster).await;
-    cluster.store(0).delete(JOB_VERSION).await?;
-    let catalog_entry = cluster.store(0).get(CATALOG_ENTRY).await?;
+    let before = revision(&cluster, 0).await;
 
     // No start makes the old version the newest, not even that of another build.
-    for release in [first_rebuilt, first_rebuilt, first] {
-        cluster.upgrade(release).await.unwrap();
-        assert_stale(&cluster).await;
-        assert_eq!(cluster.store(0).get(CATALOG_ENTRY).await?, catalog_entry);
+    for release in [first_with_setup, first_without_tables, first_with_setup, first] {
+        assert_refused(&mut cluster, 0, release).await;
+        let response = client(&cluster, 0).get("/").await;
+        assert!(!response.is_ok_and(|response| response.status == 200));
+        cluster.store(0).add(STARTS, 1).await.unwrap_err();
+        assert_eq!(revision(&cluster, 0).await, before);
     }
+    wait_until("the backfill stops", async || has_stopped(&cluster).await).await;
+    assert_stale(&cluster).await;
     assert!(logs::lines_with("stale-9").iter().any(|line| line.contains("--force-backfills")));
-    assert_eq!(client(&cluster, 0).get("/").await.unwrap().text(), "first");
-    let store = cluster.store(0);
-    wait_until("the job runs", async || store.get(JOB_VERSION).await.unwrap().is_some()).await;
+    assert_eq!(api(&cluster, 0).get_json("/v1/indexes").await.unwrap()["items"], json!([]));
+    api(&cluster, 0).send_ok("PUT /v1/kv/repaired", json!(1)).await;
 
     // Nor have they made the previous version stale.
     let second = || App::new("bank", "2").backfill("cents", OLD_USERS, is_unconverted, convert);
@@ -110,10 +142,99 @@ async fn a_stale_release_serves_but_changes_no_row() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_unedited_version_is_stale_by_the_declarations_of_its_setup() {
+    let mut cluster = start(1, first_with_setup, &[]).await;
+    cluster.upgrade(later("stale-9")).await.unwrap();
+    cluster.upgrade(|| later("stale-9")().table(Table::<u8>::new("flags/"))).await.unwrap();
+    deposit(&cluster).await;
+    let before = revision(&cluster, 0).await;
+    assert_refused(&mut cluster, 0, first_with_setup).await;
+    assert_eq!(revision(&cluster, 0).await, before);
+}
+
+#[tokio::test]
+async fn two_later_builds_of_one_release_stop_only_the_backfills() -> Result<()> {
+    let mut cluster = start(1, first, &[]).await;
+    cluster.upgrade(later("stale-9")).await.unwrap();
+    let mut builds = cluster.store(0).get(BUILDS).await?.unwrap().value;
+    builds.push(builds[1].clone());
+    builds[1]["identity"]["executable"] = json!("another");
+    cluster.store(0).put(BUILDS, &builds).await?;
+    deposit(&cluster).await;
+    for _ in 0..2 {
+        cluster.upgrade(first).await.unwrap();
+        assert_stale(&cluster).await;
+        assert_eq!(client(&cluster, 0).get("/").await.unwrap().text(), "first");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_release_that_was_rolled_back_no_longer_counts() {
+    for nodes in [1, 3] {
+        let mut cluster = start(nodes, first, &[]).await;
+        for version in ["2", "3", "4"] {
+            cluster.upgrade(later(version)).await.unwrap();
+            deposit(&cluster).await;
+            cluster.upgrade(first).await.unwrap();
+            assert_backfill_has_run(&cluster).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_member_that_is_down_does_not_hold_up_a_rollback() {
+    let mut cluster = start(3, first, &[]).await;
+    cluster.upgrade(later("2")).await.unwrap();
+    cluster.upgrade_node(0, first).await.unwrap();
+    cluster.upgrade_node(1, first).await.unwrap();
+    cluster.stop(2).await.unwrap();
+    cluster.upgrade_node(0, later("3")).await.unwrap();
+    cluster.upgrade_node(0, first).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_node_that_has_missed_two_releases_writes_nothing() -> Result<()> {
+    let app = || {
+        later("1")()
+            .index(OLD_USERS.unique::<i64>(&["cents"]))
+            .serve(Router::new().route("/", get("first")))
+    };
+    let mut cluster = start(3, app, &[]).await;
+    cluster.stop(0).await.unwrap();
+    for version in ["2", "3"] {
+        cluster.upgrade_node(1, later(version)).await.unwrap();
+        cluster.upgrade_node(2, later(version)).await.unwrap();
+    }
+
+    // For all that it knows, this is an ordinary restart, which needs no quorum.
+    cluster.partition(&[0]);
+    cluster.restart(0).await.unwrap();
+    let is_serving = async || client(&cluster, 0).get("/").await.is_ok_and(|it| it.status == 200);
+    wait_until("the route is served", is_serving).await;
+    let store = cluster.store(0);
+    let (write, ()) = tokio::join!(store.add(STARTS, 1).into_future(), async { cluster.heal() });
+    assert!(write.unwrap_err().to_string().contains("stale"));
+    assert!(!is_serving().await);
+    assert_eq!(cluster.store(1).get(STARTS).await?, None);
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_versions_of_hearth_0_7_keep_their_order() -> Result<()> {
+    let mut cluster = start(1, || App::new("bank", "0"), &[]).await;
+    let releases = ["stale-9", "2", "3"].map(|version| json!({"version": version, "hash": "1"}));
+    cluster.store(0).put(RELEASES, &releases.to_vec()).await?;
+    assert_refused(&mut cluster, 0, first).await;
+    cluster.upgrade(later("3")).await.unwrap();
+    cluster.upgrade(later("2")).await.unwrap();
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_rollback_by_one_version_runs_its_backfills() {
     let mut cluster = start(1, first, &[]).await;
     cluster.upgrade(later("2")).await.unwrap();
-    cluster.upgrade(|| later("2")().table(JSON)).await.unwrap();
     deposit(&cluster).await;
     cluster.upgrade(first).await.unwrap();
     assert_backfill_has_run(&cluster).await;
@@ -137,9 +258,7 @@ async fn releases_count_without_a_row_check_or_a_table() {
     let store = cluster.store(0);
     let count = async || store.get(RELEASES).await.unwrap().unwrap().value.len();
     wait_until("the release is recorded", async || count().await == 3).await;
-    deposit(&cluster).await;
-    cluster.upgrade(first).await.unwrap();
-    assert_stale(&cluster).await;
+    assert_refused(&mut cluster, 0, first).await;
 }
 
 #[tokio::test]
@@ -157,8 +276,7 @@ async fn a_release_counts_once_it_has_changed_a_row() -> Result<()> {
     cluster.store(0).put(JSON.key(1), &json!({})).await?;
     cluster.store(0).put(JSON.key(2), &json!({"cents": "unreadable"})).await?;
     cluster.upgrade(third).await.unwrap_err();
-    cluster.upgrade(first).await.unwrap();
-    assert_stale(&cluster).await;
+    assert_refused(&mut cluster, 0, first).await;
     Ok(())
 }
 
@@ -181,20 +299,6 @@ async fn an_invalid_list_is_kept_and_holds_the_backfills() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_full_list_drops_rebuilds_before_versions() -> Result<()> {
-    let mut cluster = start(1, first, &[]).await;
-    let mut releases = cluster.store(0).get(RELEASES).await?.unwrap().value;
-    releases.extend((1..1000).map(|build| json!({"version": "2", "hash": build.to_string()})));
-    cluster.store(0).put(RELEASES, &releases).await?;
-    cluster.upgrade(later("3")).await.unwrap();
-    assert_eq!(cluster.store(0).get(RELEASES).await?.unwrap().value.len(), 1000);
-    deposit(&cluster).await;
-    cluster.upgrade(first).await.unwrap();
-    assert_stale(&cluster).await;
-    Ok(())
-}
-
-#[tokio::test]
 async fn a_running_node_stops_when_the_second_newer_version_starts() {
     let mut cluster = start(3, first, &[]).await;
     cluster.upgrade_node(1, later("2")).await.unwrap();
@@ -204,12 +308,13 @@ async fn a_running_node_stops_when_the_second_newer_version_starts() {
 
     cluster.upgrade_node(2, later("3")).await.unwrap();
     deposit(&cluster).await;
-    let has_stopped = async || table_scans(&cluster, 1).await[0]["state"] == "stopped";
-    wait_until("the backfill stops", has_stopped).await;
+    wait_until("the backfill stops", async || has_stopped(&cluster).await).await;
     assert_stale(&cluster).await;
+    assert_eq!(client(&cluster, 0).get("/").await.unwrap().text(), "first");
 
     // A release without backfills is reported too.
-    cluster.upgrade_node(2, later("4")).await.unwrap();
+    cluster.upgrade_node(2, || App::new("bank", "4").table(JSON)).await.unwrap();
+    cluster.upgrade_node(2, || later("5")().table(Table::<u8>::new("flags/"))).await.unwrap();
     let is_reported = async || stale_release_nodes(&cluster, 2).await == json!(["n1", "n2"]);
     wait_until("both nodes are reported", is_reported).await;
 }
@@ -233,8 +338,7 @@ async fn a_batch_in_progress_does_not_commit() -> Result<()> {
     let releases = ["1", "2", "3"].map(|version| json!({"version": version, "hash": ""}));
     cluster.store(0).put(RELEASES, &releases.to_vec()).await?;
     MAY_END.store(true, Ordering::SeqCst);
-    let has_stopped = async || table_scans(&cluster, 0).await[0]["state"] == "stopped";
-    wait_until("the backfill stops", has_stopped).await;
+    wait_until("the backfill stops", async || has_stopped(&cluster).await).await;
     assert_stale(&cluster).await;
     Ok(())
 }
