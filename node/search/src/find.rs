@@ -216,6 +216,7 @@ async fn find_keys(
     let indexer = indexer.ok_or_else(|| {
         misuse(format!("the search {name} was not declared. Pass it to App::search"))
     })?;
+    caller.node.hosted.table_scans.check_defaults(&name)?;
     let request_timeout = caller.node.timeouts.request_timeout;
     let reached = timeout(request_timeout, wait_for_revision(&indexer, required)).await;
     let (readers, reached) = reached.map_err(|_| unavailable("is behind the table"))??;

@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use hearthdb_server::status::search_indexes::SearchDeclaration;
-use hearthdb_store::schema::{check_equality_field, check_field_exists};
+use hearthdb_store::schema::{Defaults, check_equality_field, check_field_exists};
 use hearthdb_store::{Argument, Store, Table};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -52,7 +52,8 @@ impl<T, K, S> Search<T, K, S> {
     /// Returns the search over 1 to 8 `fields`. A word in the first counts four times.
     ///
     /// A field is named as in the stored JSON, and a dot selects a nested one: `"author.name"`. Every string
-    /// and number within it is searched, so it may be a list of tags. A row may omit it.
+    /// and number within it is searched, so it may be a list of tags. A row may omit it, and the node then
+    /// stores its default.
     pub const fn new(table: Table<T, K>, fields: &'static [&'static str]) -> Self {
         Self { table, fields, scope_field: None, scope: None, scope_type: PhantomData }
     }
@@ -98,7 +99,7 @@ impl<T, K> Search<T, K> {
     /// | `InvalidParameter` | `text` has over 256 bytes, 16 words, or 4 words or phrases with the same first word; or the page is beyond the best 10,000 matches |
     /// | `ResultTooLarge` | The rows of the page have over 64 MiB, or do not fit in the memory of a small node |
     /// | `Overloaded` | The index took over a second, or other searches kept it busy for the request timeout |
-    /// | `IndexUnavailable` | This node's index is being built, lags beyond the request timeout, or has failed |
+    /// | `IndexUnavailable` | This node's index is being built, lags beyond the request timeout, or has failed; or a default cannot be stored |
     /// | `Forbidden` | The principal may not read the whole table |
     /// | `Internal` | The search was not declared, or `store` is remote or used within a transaction |
     pub fn find<'a>(&self, store: &Store, text: &str) -> Find<'a, T, K> {
@@ -107,7 +108,7 @@ impl<T, K> Search<T, K> {
     }
 }
 
-impl<T: DeserializeOwned, K, S: DeserializeOwned + 'static> Search<T, K, S> {
+impl<T: Serialize + DeserializeOwned, K, S: DeserializeOwned + 'static> Search<T, K, S> {
     /// Fails if the fields cannot match `T` and `S`.
     #[doc(hidden)]
     pub fn declaration(&self) -> Result<SearchDeclaration, String> {
@@ -115,6 +116,8 @@ impl<T: DeserializeOwned, K, S: DeserializeOwned + 'static> Search<T, K, S> {
         self.check_fields().map_err(|reason| format!("search {definition}: {reason}"))?;
         Ok(SearchDeclaration {
             name: definition.to_string(),
+            table: definition.table.clone(),
+            defaults: Defaults::of::<T>(self.scope_field.as_slice(), self.fields),
             start: Arc::new(move |node| Box::pin(indexer::start(definition.clone(), node))),
         })
     }

@@ -96,6 +96,9 @@ impl App {
     /// it is new, and keeps it until `hearth index drop`. A [setup](App::setup) can query the indexes that
     /// were declared outside it, and can declare more.
     ///
+    /// The node stores the constant `#[serde(default)]` of an indexed field in the rows that lack it, as a
+    /// [backfill](App::backfill) would.
+    ///
     /// Until its indexes are built, a node votes and serves Hearth's API, but is not ready, and runs
     /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
     /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.

@@ -6,6 +6,9 @@
 //! any number of nodes may work at once, and any of them may crash.
 //!
 //! A cursor would miss the rows that an older release or an import writes behind it.
+//!
+//! The [`Defaults`] of an index or a search are stored by such a backfill. Its pass skips the rows that
+//! are older than its [`Checkpoint`].
 
 use std::any::TypeId;
 use std::collections::{BTreeMap, VecDeque};
@@ -19,17 +22,18 @@ use hearthdb_api::tables::TableScanState;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::table_scans::DEFAULTS_PREFIX;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::state::event::{Change, EventId};
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
-use hearthdb_store::Store;
 use hearthdb_store::queue::layout::is_valid_name;
-use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, TableDeclaration};
+use hearthdb_store::schema::{Backfill, Defaults, FillOutcome, PAGE_ROWS_MAX, TableDeclaration};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::schema::batch::{BatchWriter, OUTAGE_DELAY};
+use crate::schema::checkpoint::Checkpoint;
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::history::Unit;
 use crate::schema::scan::{
@@ -66,13 +70,17 @@ impl BackfillDeclaration {
 }
 
 pub(super) struct BackfillTask {
-    name: &'static str,
+    name: String,
     table_type: String,
     node: Arc<NodeState>,
     writer: BatchWriter,
     report: Report,
     /// Signals the end of the first pass.
     first_pass: Option<oneshot::Sender<()>>,
+    /// Set if it stores defaults.
+    checkpoint: Option<Checkpoint>,
+    /// The number of rows that it has read since it last saved the checkpoint.
+    unsaved_rows: usize,
 }
 
 impl BackfillTask {
@@ -81,29 +89,58 @@ impl BackfillTask {
         declaration: &BackfillDeclaration,
         predecessors: Vec<Arc<dyn Backfill>>,
         node: &Arc<NodeState>,
-        store: Store,
-        guard: ReleaseGuard,
+        guard: &ReleaseGuard,
     ) -> Self {
-        let name = declaration.name;
-        let mut report = Report::new(node, &declaration.table.prefix, Some(name));
+        let BackfillDeclaration { name, table, backfill, .. } = declaration;
+        let writer = BatchWriter::new(Arc::clone(backfill), Unit::Build, predecessors, node, guard);
+        Self::with_writer((*name).to_owned(), &table.prefix, &table.type_name, writer)
+    }
+
+    /// Returns the task that stores the `defaults` of an index or a search of `table`.
+    pub(super) fn for_defaults(
+        index: &str,
+        table: &str,
+        defaults: &Defaults,
+        predecessors: Vec<Arc<dyn Backfill>>,
+        node: &Arc<NodeState>,
+        guard: &ReleaseGuard,
+    ) -> Self {
+        let backfill = Arc::new(defaults.clone());
+        let writer = BatchWriter::new(backfill, Unit::Release, predecessors, node, guard);
+        Self {
+            checkpoint: Some(Checkpoint::new(index, defaults, guard)),
+            ..Self::with_writer(
+                format!("{DEFAULTS_PREFIX}{index}"),
+                table,
+                defaults.type_name,
+                writer,
+            )
+        }
+    }
+
+    fn with_writer(name: String, table: &str, table_type: &str, writer: BatchWriter) -> Self {
+        let mut report = Report::new(&writer.node, table, Some(&name));
         report.publish();
-        let writer = BatchWriter {
-            node: Arc::clone(node),
-            store,
-            guard,
-            backfill: Arc::clone(&declaration.backfill),
-            predecessors: predecessors.into(),
-        };
-        let table_type = declaration.table.type_name.clone();
-        Self { name, table_type, node: Arc::clone(node), writer, report, first_pass: None }
+        Self {
+            name,
+            table_type: table_type.to_owned(),
+            node: Arc::clone(&writer.node),
+            writer,
+            report,
+            first_pass: None,
+            checkpoint: None,
+            unsaved_rows: 0,
+        }
     }
 
     /// Spawns the task, and waits for its first pass, unless the release is stale.
     pub(super) async fn start(mut self) {
         let (sender, first_pass) = oneshot::channel();
         self.first_pass = Some(sender);
+        // Defaults must not make a restart depend on a quorum.
+        let must_wait = self.checkpoint.is_none() || self.node.hosted.health.is_admitted();
         tokio::spawn(self.run());
-        if first_pass.await.is_err() {
+        if must_wait && first_pass.await.is_err() {
             // The node is stopping, and must not serve the application meanwhile.
             std::future::pending::<()>().await;
         }
@@ -117,9 +154,10 @@ impl BackfillTask {
 
     async fn run(mut self) {
         let guard = self.writer.guard.clone();
+        let unit = self.writer.unit;
         let is_stale = !self.node.hosted.health.wait_for_admission().await
             || tokio::select! {
-                is_stale = guard.wait_until_stale(Unit::Build) => is_stale,
+                is_stale = guard.wait_until_stale(unit) => is_stale,
                 () = self.make_passes() => false,
             };
         if is_stale {
@@ -140,7 +178,7 @@ impl BackfillTask {
         let log_throttle = LogThrottle::default();
         while !node.is_stopping() {
             let Err(error) = self.watch_and_scan(raft).await else { continue };
-            if !node.is_stopping() && log_throttle.should_log(self.name) {
+            if !node.is_stopping() && log_throttle.should_log("pass") {
                 tracing::warn!(backfill = self.name, "the backfill starts a new pass: {error:#}");
             }
             self.report.status.state = TableScanState::Waiting;
@@ -153,7 +191,7 @@ impl BackfillTask {
     async fn watch_and_scan(&mut self, raft: &RaftStore) -> anyhow::Result<()> {
         // The pass must see the writes that this node has missed.
         raft.linearizable_view().await?;
-        if self.writer.guard.check(Unit::Build).await? {
+        if self.writer.guard.check(self.writer.unit).await? {
             // The guard is about to end the task.
             sleep(OUTAGE_DELAY).await;
             return Ok(());
@@ -174,6 +212,9 @@ impl BackfillTask {
                 break;
             }
             if retry_at <= Instant::now() {
+                if self.unsaved_rows >= PAGE_ROWS {
+                    self.save_checkpoint(raft, &mut writes).await?;
+                }
                 let failed = Vec::from_iter(self.report.failures.keys().cloned());
                 for keys in failed.chunks(PAGE_ROWS_MAX) {
                     self.fill_matching(raft, current_rows(raft, keys)?).await?;
@@ -196,14 +237,23 @@ impl BackfillTask {
         // These count until the pass has seen their rows again, or else a release could start meanwhile.
         let old_failures = self.report.forgotten_failures;
         let mut pass = Pass::begin(raft, &mut self.report.status)?;
+        if let Some(checkpoint) = &self.checkpoint {
+            pass.known_revision = checkpoint.load().await?;
+        }
         self.report.publish();
         let mut unchanged = 0;
         while let Some(page) = pass.next_page(raft, &mut self.report.status)? {
+            self.unsaved_rows += page.len();
             unchanged += self.fill_matching(raft, page).await?;
             // The watch also sees the writes of the pass. It would otherwise fall out of the history.
             self.fill_written(raft, writes).await?;
+            // A page whose rows are all skipped waits for nothing.
+            tokio::task::consume_budget().await;
         }
         self.report.forgotten_failures -= old_failures;
+        if self.unsaved_rows > 0 {
+            self.save_checkpoint(raft, writes).await?;
+        }
         self.report.status.rows_unchanged = unchanged;
         self.report.status.state = TableScanState::Watching;
         self.report.publish();
@@ -221,13 +271,36 @@ impl BackfillTask {
         Ok(started.elapsed())
     }
 
+    /// Saves the checkpoint, if there is one, and every row is filled. It must follow a pass.
+    async fn save_checkpoint(
+        &mut self,
+        raft: &RaftStore,
+        writes: &mut WrittenRows,
+    ) -> anyhow::Result<()> {
+        if self.checkpoint.is_none() {
+            return Ok(());
+        }
+        let revision = raft.watched_revision();
+        self.fill_written(raft, writes).await?;
+        let has_failures = !self.report.failures.is_empty() || self.report.forgotten_failures > 0;
+        if let Some(checkpoint) =
+            self.checkpoint.as_ref().filter(|_| !has_failures && !writes.is_behind)
+        {
+            checkpoint.save(revision).await;
+            self.unsaved_rows = 0;
+        }
+        Ok(())
+    }
+
     async fn fill_written(
         &mut self,
         raft: &RaftStore,
         writes: &mut WrittenRows,
     ) -> anyhow::Result<()> {
         let mut suspects = Vec::new();
-        for (key, matches) in self.test(raft, writes.take(raft).await?).await {
+        let rows = writes.take(raft).await?;
+        self.unsaved_rows += rows.len();
+        for (key, matches) in self.test(raft, rows).await {
             match matches {
                 Ok(false) => drop(self.report.failures.remove(&key)),
                 _ => suspects.push(key),

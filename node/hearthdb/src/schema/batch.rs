@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, Pages};
-use hearthdb_store::{Code, Error, Store, Transaction};
+use hearthdb_store::{Code, Error, Transaction};
 use tokio::time::sleep;
 
 use crate::schema::guard::{ReleaseGuard, read_history};
@@ -46,15 +46,27 @@ impl From<Error> for BatchError {
 /// Runs the transactions of a backfill.
 pub(super) struct BatchWriter {
     pub(super) node: Arc<NodeState>,
-    pub(super) store: Store,
     pub(super) guard: ReleaseGuard,
     pub(super) backfill: Arc<dyn Backfill>,
+    /// What must be stale to stop it. Defaults are filled in for as long as their release may serve.
+    pub(super) unit: Unit,
     /// The earlier backfills of the table. They are applied to a row first, because the closure may use
     /// their columns, and their own tasks may not have reached the row yet.
-    pub(super) predecessors: Arc<[Arc<dyn Backfill>]>,
+    predecessors: Arc<[Arc<dyn Backfill>]>,
 }
 
 impl BatchWriter {
+    pub(super) fn new(
+        backfill: Arc<dyn Backfill>,
+        unit: Unit,
+        predecessors: Vec<Arc<dyn Backfill>>,
+        node: &Arc<NodeState>,
+        guard: &ReleaseGuard,
+    ) -> Self {
+        let predecessors = predecessors.into();
+        Self { node: Arc::clone(node), guard: guard.clone(), backfill, unit, predecessors }
+    }
+
     /// Fails only if the node is stopping.
     pub(super) async fn fill_all<'a>(
         &self,
@@ -84,27 +96,31 @@ impl BatchWriter {
     }
 
     fn fill(&self, batch: &[String]) -> BoxFuture<'static, Result<Vec<FillOutcome>, BatchError>> {
-        let store = self.store.clone();
+        let store = self.guard.store.clone();
         let guard = self.guard.clone();
         let backfill = Arc::clone(&self.backfill);
         let predecessors = Arc::clone(&self.predecessors);
+        let unit = self.unit;
         let keys = Arc::<[String]>::from(batch);
         Box::pin(async move {
             let transaction = store.transact_page(async move |tx| {
                 let history = read_history(tx).await?;
-                if guard.is_stale(&history, Unit::Build) {
+                if guard.is_stale(&history, unit) {
                     return Err(BatchError::Stale);
                 }
+                let is_build_stale = guard.is_stale(&history, Unit::Build);
                 let mut outcomes = Vec::new();
                 let mut earlier_outcomes = Vec::new();
                 for key in keys.iter() {
-                    for predecessor in predecessors.iter() {
+                    for predecessor in predecessors.iter().filter(|_| !is_build_stale) {
                         earlier_outcomes.push(fill_row(&**predecessor, tx, key).await?);
                     }
                     outcomes.push(fill_row(&*backfill, tx, key).await?);
                 }
-                // Its changes need protection even if this release never passes the row check.
-                let mut all_outcomes = outcomes.iter().chain(&earlier_outcomes);
+                // Its changes need protection even if this release never passes the row check. A
+                // default changes the meaning of no row.
+                let own_outcomes = outcomes.iter().filter(|_| unit == Unit::Build);
+                let mut all_outcomes = own_outcomes.chain(&earlier_outcomes);
                 if all_outcomes.any(|outcome| matches!(outcome, FillOutcome::Changed)) {
                     guard.record_start(tx, &history).await?;
                 }

@@ -289,6 +289,10 @@ impl Build {
         if self.progress_logged_at.take().is_some() {
             tracing::info!(index, entries, "the index is ready");
         }
+        if self.declaration.defaults.is_some() {
+            // Their backfill stores the field, or reports the row.
+            return;
+        }
         let missing = self.declaration.missing_entries(rows, entries);
         if missing > 0 && !self.lacks_rows {
             tracing::warn!(
@@ -329,7 +333,7 @@ fn describe(violations: &Violations) -> String {
          this node continues"
     );
     if violations.has_missing_field {
-        cause += ". An index sees only the stored JSON, and no alias or default. Keep the stored name \
+        cause += ". An index sees no alias, and no default that varies. Keep the stored name \
                   of a renamed field. Make a new one an Option, and fill it with a backfill";
     }
     cause

@@ -2,8 +2,8 @@
 //!
 //! 1. The [`guard`] admits the release, unless the [`history`] says that it is stale.
 //! 2. The [`indexes`] are built and each [`backfill`] makes its first pass, in the order of their
-//!    declaration, and the search indexes catch up meanwhile. The setup then runs, and may
-//!    declare more.
+//!    declaration, and the search indexes catch up meanwhile. An index or a search whose
+//!    fields have defaults brings its own backfill. The setup then runs, and may declare more.
 //! 3. A [`release`] that the cluster has not seen must pass the [`row_check`].
 //! 4. The node records the release and the [`catalog`] of its tables, and serves the application.
 //!
@@ -12,6 +12,7 @@
 pub(crate) mod backfill;
 mod batch;
 pub(crate) mod catalog;
+mod checkpoint;
 mod fingerprint;
 pub(crate) mod guard;
 pub(crate) mod history;
@@ -20,6 +21,7 @@ pub(crate) mod release;
 mod row_check;
 mod scan;
 
+use std::collections::BTreeSet;
 use std::mem;
 use std::sync::Arc;
 
@@ -28,9 +30,8 @@ use futures_util::future::join_all;
 use hearthdb_api::tables::{check_prefix, is_inside};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::search_indexes::SearchDeclaration;
-use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::backend::Declaration;
-use hearthdb_store::schema::{Backfill, TableDeclaration};
+use hearthdb_store::schema::{Backfill, Defaults, TableDeclaration};
 
 use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
@@ -116,28 +117,52 @@ impl Schema {
         let mut groups = Vec::new();
         let mut backfills = Vec::new();
         let mut builds = Builds::new(node, context.store());
+        let mut add_backfill = |task, builds: &mut Builds| {
+            backfills.push(task);
+            groups.push(mem::replace(builds, Builds::new(node, context.store())));
+        };
+        let has_store = !node.store.is_compute_only;
+        let fill_defaults = |position, index: &str, table: &str, defaults: &Option<Defaults>| {
+            let defaults = defaults.as_ref().filter(|_| has_store)?;
+            let predecessors = self.backfills_before(position, table);
+            Some(BackfillTask::for_defaults(index, table, defaults, predecessors, node, guard))
+        };
         for (position, step) in self.steps.iter().enumerate().skip(self.started_steps) {
             match step {
-                Step::Index(Ok(index)) => {
-                    if node.hosted.indexes.insert(index) {
-                        builds.add(index.clone());
+                Step::Index(Ok(index)) if node.hosted.indexes.insert(index) => {
+                    let Declaration { definition, defaults, .. } = index;
+                    if let Some(task) =
+                        fill_defaults(position, definition.name(), definition.prefix(), defaults)
+                    {
+                        add_backfill(task, &mut builds);
                     }
+                    builds.add(index.clone());
                 }
-                Step::Index(Err(_)) => {}
-                Step::Backfill(_) if node.store.is_compute_only => {}
-                Step::Backfill(backfill) => {
+                Step::Backfill(backfill) if has_store => {
                     let predecessors = self.backfills_before(position, &backfill.table.prefix);
-                    let store = LocalStore::for_backfills(&context.scheduler);
-                    let guard = guard.clone();
-                    backfills.push(BackfillTask::new(backfill, predecessors, node, store, guard));
-                    groups.push(mem::replace(&mut builds, Builds::new(node, context.store())));
+                    add_backfill(
+                        BackfillTask::new(backfill, predecessors, node, guard),
+                        &mut builds,
+                    );
                 }
+                Step::Index(_) | Step::Backfill(_) => {}
+            }
+        }
+        let mut names = BTreeSet::new();
+        let mut searches = Vec::new();
+        for (position, search) in self.searches.iter().flatten().enumerate() {
+            if names.insert(&search.name) && position >= self.started_searches {
+                // A search has no place in the order, so every backfill may supply its fields.
+                if let Some(task) =
+                    fill_defaults(self.steps.len(), &search.name, &search.table, &search.defaults)
+                {
+                    add_backfill(task, &mut builds);
+                }
+                searches.push(search.clone());
             }
         }
         groups.push(builds);
         self.started_steps = self.steps.len();
-        let searches = self.searches.iter().skip(self.started_searches).flatten();
-        let searches = Vec::from_iter(searches.cloned());
         self.started_searches = self.searches.len();
         let node = Arc::clone(node);
         let guard = guard.clone();

@@ -121,7 +121,7 @@ fn check_row(
             .map_err(|error| describe_undecodable(&error, &table.type_name))?;
     }
     for index in indexes {
-        if let Some(field) = index.missing_field(json) {
+        if let Some(field) = index.unfillable_field(json) {
             return Err(format!(
                 "its JSON lacks the field {:?}, so the index {} does not find it. Make the field an \
                  Option and fill it with a backfill, or store it through a Table<serde_json::Value>",

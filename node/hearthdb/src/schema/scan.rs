@@ -43,6 +43,8 @@ pub(super) async fn wait_for_store(node: &NodeState) -> &RaftStore {
 pub(super) struct Pass {
     rest: KeyRange,
     revision: u64,
+    /// The rows that have not been written after this revision are skipped.
+    pub(super) known_revision: u64,
     is_done: bool,
 }
 
@@ -53,7 +55,7 @@ impl Pass {
         status.state = TableScanState::Scanning;
         status.rows_done = 0;
         status.rows_remaining = view.count_client_keys(&rest);
-        Ok(Self { rest, revision: view.revision(), is_done: false })
+        Ok(Self { rest, revision: view.revision(), known_revision: 0, is_done: false })
     }
 
     /// Returns the next rows, and counts them in `status`. Returns `None` after the last.
@@ -69,14 +71,17 @@ impl Pass {
         let (view, _) = raft.local_view()?;
         let rows = view.client_keys(&self.rest);
         let rows = rows.filter(|record| record.created_revision() <= self.revision);
+        let rows = Vec::from_iter(rows.take(PAGE_ROWS));
+        let last = rows.last().filter(|_| rows.len() == PAGE_ROWS).map(|it| Key::from(it.key()));
+        status.rows_remaining = status.rows_remaining.saturating_sub(rows.len() as u64);
+        let rows = rows.into_iter().filter(|record| record.revision > self.known_revision);
         let rows = rows.map(|record| (Key::from(record.key()), Some(view.pin_record(record))));
-        let page = Vec::from_iter(rows.take(PAGE_ROWS));
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE_ROWS => self.rest = self.rest.after(last),
-            _ => self.is_done = true,
-        }
+        let page = Vec::from_iter(rows);
         status.rows_done += page.len() as u64;
-        status.rows_remaining = status.rows_remaining.saturating_sub(page.len() as u64);
+        match last {
+            Some(last) => self.rest = self.rest.after(&last),
+            None => self.is_done = true,
+        }
         Ok(Some(page))
     }
 }

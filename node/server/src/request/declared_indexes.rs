@@ -79,7 +79,8 @@ impl DeclaredIndexes {
     }
 
     /// Like [`DeclaredIndexes::check_put`], but ignores the indexes that are not ready. They may be
-    /// waiting for the very rows that a backfill writes, and their builds check those.
+    /// waiting for the very rows that a backfill writes, and their builds check those. The row may
+    /// lack a default, which has its own backfill.
     pub(crate) fn check_backfill_put(
         &self,
         store: &RaftStore,
@@ -88,7 +89,10 @@ impl DeclaredIndexes {
     ) -> Result<(), Problem> {
         for (definition, index) in self.indexes.read().iter() {
             if key.starts_with(definition.prefix()) && store.is_index_ready(definition.name()) {
-                index.declaration.check_put(json)?;
+                let declaration = &index.declaration;
+                declaration
+                    .check_put(json)
+                    .or_else(|_| declaration.check_put(&declaration.with_defaults(json)))?;
             }
         }
         Ok(())

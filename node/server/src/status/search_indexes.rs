@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hearthdb_api::search::{SearchIndexState, SearchIndexStatus};
 use hearthdb_monitoring::metrics::gauge_vec;
+use hearthdb_store::schema::Defaults;
 use parking_lot::RwLock;
 use prometheus::{IntGaugeVec, Registry};
 
@@ -24,6 +25,10 @@ type Start = dyn Fn(&Arc<NodeState>) -> BoxFuture<'static, ()> + Send + Sync;
 pub struct SearchDeclaration {
     /// Such as `notes/:search:title,body:by:user`.
     pub name: String,
+    /// The prefix of its table.
+    pub table: String,
+    /// The fields that a node must fill in, if there may be any.
+    pub defaults: Option<Defaults>,
     pub start: Arc<Start>,
 }
 

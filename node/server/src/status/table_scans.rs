@@ -11,9 +11,11 @@ use futures_util::future::join_all;
 use hearthdb_api::tables::{TableScan, TableScanState};
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
 use hearthdb_raft::RaftStore;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 use serde::de::DeserializeOwned;
+
+use crate::request::problem::{Code, Problem};
 
 /// The topic of the query that returns a member's [`TableScans::list`] in JSON.
 pub const TOPIC: &str = "table_scans";
@@ -21,6 +23,8 @@ pub const TOPIC: &str = "table_scans";
 pub const STALE_TOPIC: &str = "stale_release";
 /// The topic of the query that returns the prefixes of a member's tables in JSON.
 pub const DECLARED_TOPIC: &str = "declared_tables";
+/// The backfill of the defaults of an index or a search is named by this, and the name of that.
+pub const DEFAULTS_PREFIX: &str = "defaults:";
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest report of each backfill and row check.
@@ -28,6 +32,8 @@ pub struct TableScans {
     /// By their subjects.
     scans: Mutex<BTreeMap<String, TableScan>>,
     failure: Mutex<Option<String>>,
+    /// The indexes and searches that lack a row, because its default cannot be stored.
+    incomplete_indexes: RwLock<BTreeSet<String>>,
     is_stale: AtomicBool,
     remaining: IntGaugeVec,
     changed: IntCounterVec,
@@ -40,6 +46,7 @@ impl TableScans {
         Ok(Self {
             scans: Mutex::default(),
             failure: Mutex::default(),
+            incomplete_indexes: RwLock::default(),
             is_stale: AtomicBool::new(false),
             remaining: gauge_vec(
                 registry,
@@ -77,6 +84,26 @@ impl TableScans {
         self.failed.with_label_values(&[name]).set(scan.rows_failed.cast_signed());
         let changed = self.changed.with_label_values(&[name]);
         changed.inc_by(scan.rows_changed.saturating_sub(changed.get()));
+        match name.strip_prefix(DEFAULTS_PREFIX) {
+            Some(index) if scan.rows_failed > 0 => {
+                self.incomplete_indexes.write().insert(index.to_owned());
+            }
+            Some(index) => _ = self.incomplete_indexes.write().remove(index),
+            None => {}
+        }
+    }
+
+    /// Fails if a query of `index` would omit a row that relies on a default. A public route may return
+    /// the error, so it names no row.
+    pub fn check_defaults(&self, index: &str) -> Result<(), Problem> {
+        if !self.incomplete_indexes.read().contains(index) {
+            return Ok(());
+        }
+        let detail = format!(
+            "the index {index} lacks rows whose default cannot be stored. Correct the rows that \
+             `hearth status` lists"
+        );
+        Err(Problem::new(Code::IndexUnavailable, detail).with_retryable(false))
     }
 
     /// Removes a row check that has passed.

@@ -7,6 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::index::probe::{INTEGER, Kind, STRING, Shape, probe};
+use crate::schema::Defaults;
 use crate::value::round_trip;
 use crate::{Code, Error, Index, Result};
 
@@ -17,6 +18,8 @@ pub struct Declaration {
     pub definition: IndexDefinition,
     /// Describes a timestamp or decimal without its cast. Release 0.5.0 has created such indexes.
     pub missing_cast: Option<String>,
+    /// The fields that a node must fill in, if there may be any.
+    pub defaults: Option<Defaults>,
     /// For each name in the path of each field, whether a row may omit it.
     may_omit: Vec<Vec<bool>>,
     coverage: Coverage,
@@ -73,7 +76,10 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
                 coverage = Coverage::All;
             }
         }
+        let paths = Vec::from_iter(definition.fields().map(|field| field.path));
+        let defaults = Defaults::of::<T>(&paths, &[]);
         Ok(Declaration {
+            defaults,
             definition,
             missing_cast,
             may_omit,
@@ -110,6 +116,20 @@ impl Declaration {
         let is_member =
             self.definition.fields().next().is_some_and(|first| has_value(first, known));
         omitted.or(empty.find(|field| is_member && has_value(*field, known)))
+    }
+
+    /// Like [`Declaration::missing_field`], for the row as it is once its defaults have been filled in.
+    pub fn unfillable_field(&self, stored: &[u8]) -> Option<Field<'_>> {
+        self.missing_field(stored).and_then(|_| self.missing_field(&self.with_defaults(stored)))
+    }
+
+    /// Returns the row with its defaults, or unchanged if they cannot be stored.
+    pub fn with_defaults(&self, stored: &[u8]) -> Vec<u8> {
+        let defaults = self.defaults.as_ref().zip(str::from_utf8(stored).ok());
+        match defaults.map(|(defaults, row)| defaults.complete(row)) {
+            Some(Ok(row)) => row.into_bytes(),
+            Some(Err(_)) | None => stored.to_vec(),
+        }
     }
 
     /// Returns the number of rows that are missing from a ready index, as far as the counts tell.

@@ -49,7 +49,7 @@ impl Store {
         let hasher = RandomState::new();
         let mut hashes = Vec::new();
         let check =
-            |key: &str, json: &[u8]| match (declaration.missing_field(json), index.term(json)) {
+            |key: &str, json: &[u8]| match (declaration.unfillable_field(json), index.term(json)) {
                 (Some(field), _) => {
                     found.rows += 1;
                     found.has_missing_field = true;

@@ -121,6 +121,37 @@ pub(super) fn field_paths<'a, T: DeserializeOwned>(path: &[&'a str]) -> Vec<Vec<
     paths
 }
 
+/// Returns whether a row that lacks `path` may still have a value there, as by a default or an alias.
+/// `info` describes `T`. The `ignored` defaults of a column do not count.
+pub(super) fn may_supply<T: Serialize + DeserializeOwned>(
+    info: &TableInfo,
+    path: &[&str],
+    ignored: &[&str],
+) -> bool {
+    let Some(column) = path.first().and_then(|name| info.types.get(*name)) else {
+        // A map, or a `serde_json::Value`, adds nothing.
+        return round_trip::<T>(b"{}").is_none_or(|json| json != "{}");
+    };
+    let is_ignored = column.default.as_deref().is_some_and(|json| ignored.contains(&json));
+    !column.aliases.is_empty()
+        || !(column.is_required || is_ignored)
+        || (1..path.len()).any(|depth| !is_required::<T>(&path[..depth], path[depth]))
+}
+
+/// Returns whether the struct at `parent` is known to need the field `name`, under that name.
+fn is_required<T: DeserializeOwned>(parent: &[&str], name: &str) -> bool {
+    let mut others = BTreeMap::new();
+    for &other in field_names::<T>(parent).iter().filter(|other| **other != name) {
+        let path = [parent, &[other]].concat();
+        let Some(json) = sample::<T>(&path) else { return false };
+        // An alias of `name` completes the struct.
+        others.extend(decode_at::<T>(&path, &json).ok().map(|own_name| (own_name, json)));
+    }
+    let error = decode_at::<T>(parent, &to_object(&others)).err();
+    error.and_then(|error| name_after(&error, "missing field `")).is_some_and(|it| it == name)
+        && !field_names::<T>(parent).is_empty()
+}
+
 /// Returns the fields and aliases of the struct at `path`. Any other type has none.
 fn field_names<T: DeserializeOwned>(path: &[&str]) -> &'static [&'static str] {
     match probe::<T>(path).kind {
@@ -288,7 +319,7 @@ fn is_byte_array(type_name: &str) -> bool {
 }
 
 /// Returns whether a default may come from the clock. Such a date or number of seconds is the same twice.
-fn is_near_now(json: &str) -> bool {
+pub(super) fn is_near_now(json: &str) -> bool {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let as_time = Timestamp::parse(json.trim_matches('"'))
         .and_then(Timestamp::to_unix)

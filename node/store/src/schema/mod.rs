@@ -3,6 +3,7 @@
 
 mod backfill;
 mod cell;
+mod defaults;
 mod inference;
 mod row;
 pub(crate) mod table;
@@ -11,6 +12,7 @@ mod tests;
 
 pub use backfill::{Backfill, BackfillFn, FillOutcome, new_backfill};
 pub use cell::{compare_to_text, has_type, to_notation};
+pub use defaults::Defaults;
 pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 

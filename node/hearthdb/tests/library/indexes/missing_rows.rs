@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::deployment::{is_serving, two_versions};
 use crate::backends::{assert_fails, remote, write};
-use crate::{api, empty_app, logs, start, wait_until};
+use crate::{api, empty_app, start, wait_until};
 
 #[tokio::test]
 async fn a_put_that_lacks_a_field_fails() -> Result<()> {
@@ -43,7 +43,6 @@ async fn a_release_whose_new_index_would_miss_rows_is_not_ready() -> Result<()> 
     const USERS: Table<User> = Table::new("renamed/");
     const JSON: Table<Value> = Table::new("renamed/");
     const BY_EMAIL: Index<User, String, String> = USERS.unique(&["email"]);
-    logs::collect();
     let (versions, release) = two_versions(|| empty_app().index(BY_EMAIL));
     let mut cluster = start(1, versions, &[]).await;
     let old_row = json!({"mail": "ann@example.com"});
@@ -69,10 +68,10 @@ async fn a_release_whose_new_index_would_miss_rows_is_not_ready() -> Result<()> 
     assert!(store.put(USERS.key("eve"), &ann).await.unwrap_err().is_duplicate(BY_EMAIL));
 
     // Another program does not know the declaration.
-    let is_reported = || logs::lines_with("renamed/").iter().any(|line| line.contains("missing=1"));
-    assert!(!is_reported());
     remote(&cluster, 0).put(JSON.key("eve"), &old_row).await?;
-    wait_until("the node warns", async || is_reported()).await;
+    let query = async || store.list(BY_EMAIL.equal("ann@example.com")).count().await;
+    wait_until("queries fail", async || query().await.is_err()).await;
+    assert_fails(query().await, Code::IndexUnavailable, "lacks rows");
     Ok(())
 }
 

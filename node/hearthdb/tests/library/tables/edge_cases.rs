@@ -93,15 +93,10 @@ async fn a_later_backfill_sees_the_column_of_an_earlier_one() -> Result<()> {
 
 #[tokio::test]
 async fn a_backfill_cannot_write_a_row_that_a_ready_index_misses() -> Result<()> {
-    #[derive(Serialize, Deserialize)]
-    struct Note {
-        #[serde(default, skip_serializing_if = "String::is_empty")]
-        topic: String,
-    }
-    const NOTES: Table<Note, u64> = Table::new("notes/");
-    const BY_TOPIC: Index<Note, u64, String> = NOTES.index(&["topic"]);
+    const NOTES: Table<Value, u64> = Table::new("notes/");
+    const BY_TOPIC: Index<Value, u64, String> = NOTES.index(&["topic"]);
     async fn with_note(tx: &Transaction, id: u64, user: &mut User) -> Result<()> {
-        tx.put(NOTES.key(id), &Note { topic: String::new() });
+        tx.put(NOTES.key(id), &json!({}));
         fill(tx, id, user).await
     }
     fn new() -> App {
@@ -109,7 +104,7 @@ async fn a_backfill_cannot_write_a_row_that_a_ready_index_misses() -> Result<()>
     }
     let cluster = start(1, new, &[]).await;
     let store = cluster.store(0);
-    let refusal = store.put(NOTES.key(0), &Note { topic: String::new() }).await.unwrap_err();
+    let refusal = store.put(NOTES.key(0), &json!({})).await.unwrap_err();
     assert_eq!(refusal.code(), Code::InvalidBody);
     insert(&store, 1..2, "a@good").await;
     api(&cluster, 0).wait_metric("hearth_backfill_failed_rows", |rows| rows == 1).await;

@@ -2,6 +2,7 @@
 
 mod backfills;
 mod catalog;
+mod defaults;
 mod edge_cases;
 mod guide;
 mod row_check;

@@ -83,14 +83,14 @@ async fn a_skipped_check_is_not_recorded_as_passed() -> Result<()> {
 #[tokio::test]
 async fn a_row_must_store_the_fields_of_an_existing_index() -> Result<()> {
     #[derive(Serialize, Deserialize)]
-    struct WithDefault {
-        #[serde(default)]
+    struct WithAlias {
+        #[serde(alias = "years")]
         age: u8,
     }
     const OLD_INDEX: Index<OldUser, u64, u8> = Table::new("users/").index(&["age"]);
-    const NEW_INDEX: Index<WithDefault, u64, u8> = Table::new("users/").index(&["age"]);
+    const NEW_INDEX: Index<WithAlias, u64, u8> = Table::new("users/").index(&["age"]);
     let mut cluster = start(1, || empty_app().index(OLD_INDEX), &[]).await;
-    cluster.store(0).put(JSON.key(1), &json!({})).await?;
+    cluster.store(0).put(JSON.key(1), &json!({"years": 30})).await?;
     let error = cluster.upgrade(|| empty_app().index(NEW_INDEX)).await.unwrap_err().to_string();
     assert!(error.contains(r#"its JSON lacks the field "age""#), "{error}");
     Ok(())
