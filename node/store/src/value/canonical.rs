@@ -227,10 +227,16 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
             return list.end();
         }
         let context = self.1.nested::<S::Error>()?;
-        let set = elements.into_iter().map(|element| to_raw_value(&Canonical(&element, context)));
-        let mut set = set.collect::<Result<Vec<_>, _>>().map_err(S::Error::custom)?;
-        set.sort_unstable_by(|a, b| a.get().cmp(b.get()));
-        self.0.collect_seq(set)
+        let encode = |element: I::Item| {
+            let json = to_raw_value(&Canonical(&element, context))?;
+            // Marks must not change the order, by which an update pairs the elements.
+            let unmarked = Canonical(&element, Context { is_marking: false, ..context });
+            Ok((context.is_marking.then(|| serde_json::to_string(&unmarked)).transpose()?, json))
+        };
+        let set = elements.into_iter().map(encode).collect::<serde_json::Result<Vec<_>>>();
+        let mut set = set.map_err(S::Error::custom)?;
+        set.sort_unstable_by(|a, b| (&a.0, a.1.get()).cmp(&(&b.0, b.1.get())));
+        self.0.collect_seq(set.iter().map(|(_, json)| json))
     }
 }
 
