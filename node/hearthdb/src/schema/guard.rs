@@ -84,6 +84,7 @@ impl ReleaseGuard {
             store: LocalStore::for_backfills(&context.scheduler),
         };
         if has_release {
+            share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
             tokio::spawn(guard.clone().request_admission(identity, !app.schema.is_empty()));
         }
@@ -95,6 +96,7 @@ impl ReleaseGuard {
         if !node.store.is_compute_only {
             let mut identity = self.identity.lock();
             identity.all_declarations = Some(fingerprint::of_declarations(schema));
+            share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
             tokio::spawn(self.clone().request_admission(identity.clone(), !schema.is_empty()));
         }
@@ -102,13 +104,6 @@ impl ReleaseGuard {
 
     pub(super) fn identity(&self) -> Identity {
         self.identity.lock().clone()
-    }
-
-    /// Returns whether no later release is among `builds`, the value of [`BUILDS`]. One that has been
-    /// rolled back has left its rows, so it still is later.
-    #[allow(dead_code, reason = "typed writes are about to use it")]
-    pub(crate) fn is_newest(&self, builds: &[Build]) -> bool {
-        history::is_newest(builds, &self.identity())
     }
 
     pub(super) fn is_stale(&self, history: &History, unit: Unit) -> bool {
@@ -315,6 +310,14 @@ impl Members {
         history.retain_members(&self.all);
         history.detect_rollback(&self.down);
     }
+}
+
+/// Lets typed writes tell whether a newer release has started. An invalid list may hide one.
+fn share_identity(node: &NodeState, identity: Identity) {
+    node.hosted.set_release_test(Box::new(move |json| {
+        let builds = serde_json::from_slice::<Vec<Build>>(json);
+        builds.is_ok_and(|builds| history::is_newest(&builds, &identity))
+    }));
 }
 
 /// Fails if the node has been refused as stale.

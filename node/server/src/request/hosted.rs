@@ -41,8 +41,8 @@ pub struct HostedApplication {
     /// Its tables, whose Rust types check the rows that an operator writes.
     pub tables: RwLock<Vec<TableDeclaration>>,
     pub(crate) catalog: RwLock<Option<CachedCatalog>>,
-    /// Set before the application uses the store.
-    pub is_newest_release: OnceLock<ReleaseTest>,
+    /// `None` for a program without a release. Held while `catalog` is written.
+    pub(crate) is_newest_release: RwLock<Option<ReleaseTest>>,
     pub indexes: DeclaredIndexes,
     pub table_scans: TableScans,
     pub search_indexes: SearchIndexes,
@@ -52,12 +52,18 @@ pub struct HostedApplication {
 }
 
 impl HostedApplication {
+    /// Tells typed writes how to recognize that a newer release has started.
+    pub fn set_release_test(&self, test: ReleaseTest) {
+        *self.is_newest_release.write() = Some(test);
+        *self.catalog.write() = None;
+    }
+
     pub(super) fn register(runtime: Handle, registry: &Registry) -> prometheus::Result<Self> {
         Ok(Self {
             runtime,
             tables: RwLock::default(),
             catalog: RwLock::default(),
-            is_newest_release: OnceLock::new(),
+            is_newest_release: RwLock::default(),
             is_setting_up: AtomicBool::new(false),
             health: ApplicationHealth::register(registry)?,
             indexes: DeclaredIndexes::default(),

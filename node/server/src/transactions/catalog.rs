@@ -75,17 +75,20 @@ async fn load(caller: &Caller, view: &View) -> Result<CachedCatalog, Problem> {
 
 async fn read(caller: &Caller, view: &View) -> Result<CachedCatalog, Problem> {
     let hosted = &caller.node.hosted;
-    let releases = read_entry(caller, (), view.pin(BUILDS_KEY)).await?;
-    let is_newest = hosted.is_newest_release.get().zip(releases);
+    let builds = read_entry(caller, (), view.pin(BUILDS_KEY)).await?;
     let request = to_range_request(&Catalog::request());
     let request = RangeRequest { bytes_max: CATALOG_BYTES_MAX, ..request };
     let page = caller.store().await?.range(view.clone(), request.clone()).await?;
     let page = read_entries(caller, &request, page).await?;
     let builds_revision = builds_revision(view);
     let catalog = || Arc::new(Catalog::new(builds_revision, &page.entries));
+    let test = hosted.is_newest_release.read();
     let cached = CachedCatalog {
         catalog: (!page.has_more).then(catalog),
-        is_older_release: is_newest.is_some_and(|(is_newest, list)| !is_newest(&list.value)),
+        is_older_release: test
+            .as_ref()
+            .zip(builds)
+            .is_some_and(|(is_newest, builds)| !is_newest(&builds.value)),
         builds_revision,
         revision: view.revision(),
         tables: view.count_client_keys(&request.range),

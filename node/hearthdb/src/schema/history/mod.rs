@@ -16,12 +16,13 @@
 
 use std::collections::{BTreeSet, HashSet};
 
+use hearthdb_model::keys::BUILDS_KEY;
 use hearthdb_store::Key;
 use serde::{Deserialize, Serialize};
 
 /// The builds, oldest first. They have their own key, because release 0.7.0 rewrites `hearth/releases`
 /// without the fields that it does not know.
-pub(crate) const BUILDS: Key<Vec<Build>> = Key::new("hearth/releases/builds");
+pub(crate) const BUILDS: Key<Vec<Build>> = Key::new(BUILDS_KEY);
 /// A build that has been dropped counts as new. Each transaction of a backfill decodes the list.
 const BUILDS_MAX: usize = 1000;
 

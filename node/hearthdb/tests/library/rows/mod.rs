@@ -3,6 +3,7 @@
 mod edits;
 mod fuzz;
 mod puts;
+mod rollout;
 mod types;
 
 use hearth::{Result, Store, Table, Transaction};
