@@ -33,9 +33,9 @@ use hearthdb_store::backend::{
     PageRequest, Progress, Projection, SequencedKey, Write, Written,
 };
 pub use hearthdb_store::{
-    Add, Argument, Blob, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry, Error,
-    Event, Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome, Put,
-    QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut,
+    Add, Among, Argument, Blob, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry,
+    Error, Event, Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome,
+    Put, QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut,
     Watch,
 };
 

@@ -3,7 +3,7 @@
 //! | The call | Commits | A repetition is safe because |
 //! |---|---|---|
 //! | Fits in one transaction | atomically | all rows were changed, or none |
-//! | Is in a [job](job) | its position or its completion with each transaction | it continues there |
+//! | Is in a [`job`] | its position or its completion with each transaction | it continues there |
 //! | Is any other | in pages | each page has passed a second run of the closure |
 
 mod change;

@@ -15,6 +15,7 @@ pub(crate) mod run;
 mod scan;
 pub(crate) mod shared_query;
 mod snapshot;
+mod trial;
 mod write_set;
 
 use std::fmt;

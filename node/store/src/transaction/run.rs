@@ -1,7 +1,5 @@
 //! Runs the closure of a transaction until an attempt is valid.
 
-mod trial;
-
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

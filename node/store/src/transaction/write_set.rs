@@ -100,6 +100,17 @@ pub(super) struct WriteSet {
 }
 
 impl WriteSet {
+    /// Returns a set in which reads have the same results. It lacks the range deletes and the jobs, so it
+    /// must not be committed.
+    pub(super) fn copy_for_reads(&self) -> Self {
+        Self {
+            deleted_parts: self.deleted_parts.clone(),
+            changes: self.changes.clone(),
+            value_bytes: self.value_bytes,
+            ..Self::default()
+        }
+    }
+
     /// Makes the transaction fail with `error`, unless it has an earlier one.
     pub(super) fn fail(&mut self, error: Error) {
         self.error.get_or_insert(error);

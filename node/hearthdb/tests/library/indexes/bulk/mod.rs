@@ -106,10 +106,15 @@ const BY_READ: Index<Article, u64, bool> = ARTICLES.index(&["is_read"]);
 const TOTAL: Key<i64> = Key::new("total");
 const MAIL: Queue<u64> = Queue::new("mail");
 
-/// Runs a test on 100 articles that do not fit in one transaction, in a node and through the remote client.
-async fn on_large_articles(test: impl AsyncFn(&Store) -> Result<()>) {
+/// Adds so many writes to those of a row that 93 rows fill a transaction. Long values would be slower.
+fn pad(tx: &Transaction, id: u64) {
+    (0..106).for_each(|write| tx.delete(Table::<(), u64>::new("padding/").key(1000 * id + write)));
+}
+
+/// Runs a test on 100 articles, in a node and through the remote client.
+async fn on_articles(text_bytes: usize, test: impl AsyncFn(&Store) -> Result<()>) {
     let cluster = start(1, || empty_app().index(BY_READ), &[]).await;
-    let article = Article { is_read: false, reads: 0, text: "a".repeat(45_000) };
+    let article = Article { is_read: false, reads: 0, text: "a".repeat(text_bytes) };
     for store in [cluster.store(0), remote(&cluster, 0)] {
         for ids in [0..50, 50..100] {
             let put_all = |tx: &Transaction| {
@@ -192,17 +197,21 @@ async fn inserts_and_a_busy_row_do_not_starve_an_atomic_change() -> Result<()> {
 
 #[tokio::test]
 async fn a_large_change_that_is_not_safe_to_repeat_changes_nothing() {
-    on_large_articles(async |store| {
+    on_articles(0, async |store| {
         let before = store.list(ARTICLES).await?;
+        let clock = AtomicU64::new(0);
         for (case, effect) in [
             (0, r#"change "articles/00000000000000000000" again"#),
             (1, r#"change "total" again"#),
             (2, "enqueue or cancel a job again"),
             (3, r#"change "copies/"#),
             (4, r#"change "articles/00000000000000000000" again"#),
-            (5, "fail at"),
+            (5, r#"change "archive/"#),
+            (6, "delete more of"),
+            (7, "fail at"),
         ] {
             let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+                pad(tx, id);
                 match case {
                     0 => article.reads += 1,
                     1 => tx.add(TOTAL, 1),
@@ -212,6 +221,12 @@ async fn a_large_change_that_is_not_safe_to_repeat_changes_nothing() {
                         article.reads += 1;
                         tx.insert(COPIES.key((id, 0)), "receipt");
                     }
+                    5 => {
+                        let reads = clock.fetch_add(1, Ordering::Relaxed);
+                        let copy = Article { is_read: true, reads, text: String::new() };
+                        tx.put(Table::<Article, u64>::new("archive/").key(id), &copy);
+                    }
+                    6 if article.is_read => _ = tx.delete_range(ARTICLES, 99..).await?,
                     _ if article.is_read => return Err(Error::not_found()),
                     _ => {}
                 }
@@ -232,9 +247,10 @@ async fn a_large_change_that_is_not_safe_to_repeat_changes_nothing() {
 
 #[tokio::test]
 async fn a_large_change_may_have_any_effect_on_rows_that_leave_the_list() {
-    on_large_articles(async |store| {
+    on_articles(0, async |store| {
         let clock = AtomicU64::new(1);
-        let visited = store.list(BY_READ.equal(false)).for_each(async |tx, _id, article| {
+        let visited = store.list(BY_READ.equal(false)).for_each(async |tx, id, article| {
+            pad(tx, id);
             article.is_read = true;
             article.reads = clock.fetch_add(1, Ordering::Relaxed);
             tx.add(TOTAL, 1);
@@ -249,9 +265,10 @@ async fn a_large_change_may_have_any_effect_on_rows_that_leave_the_list() {
 
 #[tokio::test]
 async fn a_large_change_commits_only_the_first_run_of_its_check() {
-    on_large_articles(async |store| {
+    on_articles(0, async |store| {
         store.put(COPIES.key((7, 9)), "outdated").await?;
         let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+            pad(tx, id);
             if !std::mem::replace(&mut article.is_read, true) {
                 tx.add(TOTAL, 1);
             }
@@ -269,15 +286,17 @@ async fn a_large_change_commits_only_the_first_run_of_its_check() {
 
 #[tokio::test]
 async fn an_error_says_how_far_it_got() {
-    on_large_articles(async |store| {
-        let visited = store.list(ARTICLES).for_each(async |_tx, id, article| {
+    on_articles(0, async |store| {
+        let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+            pad(tx, id);
             article.is_read = true;
             if id == 99 { Err(Error::not_found()) } else { Ok(()) }
         });
         let error = visited.await.unwrap_err();
         assert_eq!((error.code(), error.outcome()), (Code::NotFound, Outcome::Unknown));
-        assert!(error.to_string().contains("after 50 committed rows"), "{error}");
-        assert_eq!(store.list(BY_READ.equal(true)).count().await?, 50);
+        let rows = store.list(BY_READ.equal(true)).count().await?;
+        assert_eq!(error.rows_done(), Some(rows));
+        assert!(error.to_string().contains(&format!("after {rows} committed rows")), "{error}");
         Ok(())
     })
     .await;
@@ -285,7 +304,7 @@ async fn an_error_says_how_far_it_got() {
 
 #[tokio::test]
 async fn among_selects_the_rows_of_the_list_that_it_names() {
-    on_large_articles(async |store| {
+    on_articles(45_000, async |store| {
         let ids = Vec::from_iter((1..110).chain([5, 5]));
         let visited = store.list(ARTICLES).among(&ids).for_each(async |_tx, _id, article| {
             article.is_read = true;
