@@ -153,8 +153,8 @@ impl App {
     /// correct the data. A restart runs the setup again. A compute-only node, on which every call of the
     /// store fails, exits instead.
     ///
-    /// **The setup's store has the rights of the application**, even behind a [`Role`](crate::Role). To
-    /// act as the client, a handler must extract `Store` itself, and not take it from `State`.
+    /// The setup's store has the rights of the application. Behind a [`Role`](crate::Role), as in
+    /// `State`, it has those of the client instead.
     ///
     /// ```
     /// use axum::{Router, routing::get};
