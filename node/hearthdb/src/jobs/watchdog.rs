@@ -3,6 +3,9 @@
 //! The runtime is *blocked* if for five seconds it has polled no handler, no job and no probe. A runtime
 //! that is only busy keeps polling, however long its queue is. A long computation looks like a deadlock,
 //! so being blocked counts against no job.
+//!
+//! The runtime of the tasks that are spawned behind a `Role` also has the timers of those handlers. It counts
+//! as blocked if its probe waits for as long.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -13,7 +16,7 @@ use std::time::Duration;
 use hearthdb_server::request::hosted::HostedApplication;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::{ApplicationState, Progress};
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
 
 use crate::jobs::members::{MemberHealth, query_members};
@@ -56,13 +59,20 @@ pub(crate) async fn run(node: Arc<NodeState>) {
     };
     let mut probe = spawn_probe();
     let mut silent_ticks = 0_u32;
+    let mut role_probe: Option<JoinHandle<()>> = None;
+    let mut role_ticks = 0_u32;
     while !node.is_stopping() {
         sleep(TICK).await;
         silent_ticks = if health.progress.take() { 0 } else { silent_ticks.saturating_add(1) };
         if probe.is_finished() {
             probe = spawn_probe();
         }
-        match (health.state(), silent_ticks >= SILENT_TICKS_MAX) {
+        role_ticks = role_ticks.saturating_add(1);
+        if role_probe.as_ref().is_none_or(JoinHandle::is_finished) {
+            role_probe = node.hosted.role_runtime.get().map(|runtime| runtime.spawn(async {}));
+            role_ticks = 0;
+        }
+        match (health.state(), silent_ticks.max(role_ticks) >= SILENT_TICKS_MAX) {
             (ApplicationState::Running, false) => {}
             (ApplicationState::Running, true) => {
                 tracing::error!(

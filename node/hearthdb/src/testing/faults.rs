@@ -47,11 +47,13 @@ impl Cluster {
     /// ```
     pub fn pause(&mut self, node: usize) {
         let member = &mut self.members[node];
-        if let Some(Node { runtimes, .. }) = &member.node
+        if let Some(Node { runtimes, context, .. }) = &member.node
             && member.blocked_workers.is_empty()
         {
+            let role = context.state().and_then(|it| it.hosted.role_runtime.get().cloned());
             // The application is first, because a handler may block until the store responds.
-            for runtime in [&runtimes.application, &runtimes.node] {
+            for runtime in [&runtimes.application].into_iter().chain(&role).chain([&runtimes.node])
+            {
                 let workers = 0..runtime.metrics().num_workers();
                 member.blocked_workers.extend(workers.filter_map(|_| BlockedWorker::new(runtime)));
             }

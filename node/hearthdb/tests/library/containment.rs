@@ -141,6 +141,19 @@ async fn a_blocked_node_gives_up_its_jobs_and_its_readiness_unless_it_is_the_las
 
 #[tokio::test]
 #[ignore = "slow: waits for the watchdog"]
+async fn tasks_that_were_spawned_behind_a_role_can_block_a_node() {
+    let gate = Gate::default();
+    let closed = gate.close();
+    let block = get(async move || gate.block_runtime()).route_layer(hearth::Role::Read);
+    let cluster = start(1, serving(Router::new().route("/", block)), &[]).await;
+    client(&cluster, 0).get("/").await.unwrap();
+    wait_until("it is blocked", async || is_blocked(&cluster, 0).await).await;
+    drop(closed);
+    wait_until("it recovers", async || !is_blocked(&cluster, 0).await).await;
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the watchdog"]
 async fn a_busy_node_is_not_blocked() {
     let work = async || std::thread::sleep(Duration::from_millis(400));
     let cluster = start(1, serving(Router::new().route("/", get(work))), &[]).await;

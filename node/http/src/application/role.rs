@@ -14,6 +14,7 @@ use hearthdb_server::request::access::authentication::Secret;
 use hearthdb_server::request::access::authorization::Authorization;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::request::record::{Completion, RequestRecord};
+use hearthdb_server::transactions::rights::Scope;
 use hearthdb_state::state::policy::Action;
 use hearthdb_store::{Code, Error};
 use tower::{Layer, Service};
@@ -123,7 +124,7 @@ impl Role {
             head.extensions.insert(store.acting_as(authorization.clone()));
             tunnel::intercept(&mut head.extensions, node, &authorization).await?;
             let wrap = |body| revocable::body(body, node, &authorization);
-            let scope = store.client_scope(node, authorization.clone()).await;
+            let scope = Scope::of_client(node, authorization.clone()).await;
             let scope = scope.map_err(Error::internal)?;
             let handler = handler(Request::from_parts(head, wrap(body)));
             let response = tokio::select! {

@@ -10,6 +10,7 @@ use prometheus::Registry;
 use tokio::runtime::Handle;
 
 use crate::request::declared_indexes::DeclaredIndexes;
+use crate::runtime::RoleRuntime;
 use crate::status::application_health::ApplicationHealth;
 use crate::status::jobs::Jobs;
 use crate::status::search_indexes::SearchIndexes;
@@ -35,6 +36,7 @@ pub(crate) struct CachedCatalog {
 pub struct HostedApplication {
     /// The runtime of its handlers and jobs.
     pub runtime: Handle,
+    pub role_runtime: RoleRuntime,
     /// Whether its setup, or the preparation of its tables, has yet to finish.
     pub is_setting_up: AtomicBool,
     pub health: ApplicationHealth,
@@ -61,6 +63,7 @@ impl HostedApplication {
     pub(super) fn register(runtime: Handle, registry: &Registry) -> prometheus::Result<Self> {
         Ok(Self {
             runtime,
+            role_runtime: RoleRuntime::default(),
             tables: RwLock::default(),
             catalog: RwLock::default(),
             is_newest_release: RwLock::default(),

@@ -8,18 +8,15 @@
 //! | anywhere else, or after `Store::as_application` | the application |
 //!
 //! A task inherits no task-local variable, but it does inherit the current runtime. A scope therefore
-//! enters the `RoleRuntime`, on which only the descendants of such handlers run.
+//! enters the [`RoleRuntime`](crate::runtime::RoleRuntime), on which only the descendants of such handlers run.
 
-use std::future::pending;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use tokio::runtime::Handle;
-use tokio::sync::{OnceCell, oneshot};
 
 use crate::request::access::authorization::Authorization;
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
-use crate::runtime;
 use crate::transactions::local_store::LocalStore;
 
 tokio::task_local! {
@@ -42,6 +39,15 @@ pub enum Scope {
 }
 
 impl Scope {
+    /// Returns the scope of a request that a `Role` has admitted.
+    ///
+    /// # Errors
+    /// Fails if the threads of the runtime cannot be created.
+    pub async fn of_client(node: &NodeState, authorization: Authorization) -> anyhow::Result<Self> {
+        let runtime = node.hosted.role_runtime.get_or_start(&node.hosted.runtime).await?.clone();
+        Ok(Self::Client { authorization: Arc::new(authorization), runtime })
+    }
+
     /// Runs `code` as a part of the request.
     pub fn enter<T>(&self, code: impl FnOnce() -> T) -> T {
         match self {
@@ -54,49 +60,7 @@ impl Scope {
     }
 }
 
-/// The runtime of the tasks that handlers behind a `Role` spawn. It starts with the first such request,
-/// and ends with the application's runtime.
-#[derive(Default)]
-pub(super) struct RoleRuntime(OnceCell<Handle>);
-
-impl RoleRuntime {
-    async fn start(application: &Handle) -> anyhow::Result<Handle> {
-        let (started, handle) = oneshot::channel();
-        let (alive, stopped) = mpsc::channel::<()>();
-        application.spawn(async move {
-            let _alive = alive;
-            pending::<()>().await;
-        });
-        // The shutdown of the application's runtime drops the task above, and waits for this one.
-        application.spawn_blocking(move || match runtime::new("role") {
-            // Nothing is sent, so this waits until the sender is dropped.
-            Ok(runtime) => _ = started.send(Ok(runtime.handle().clone())).map(|()| stopped.recv()),
-            Err(error) => drop(started.send(Err(error))),
-        });
-        Ok(handle.await??)
-    }
-
-    fn is_current(&self) -> bool {
-        let is_current = |own: &Handle| Handle::try_current().is_ok_and(|it| it.id() == own.id());
-        self.0.get().is_some_and(is_current)
-    }
-}
-
 impl LocalStore {
-    /// Returns the scope of a request that a `Role` has admitted.
-    ///
-    /// # Errors
-    /// Fails if the threads of the runtime cannot be created.
-    pub async fn client_scope(
-        &self,
-        node: &NodeState,
-        authorization: Authorization,
-    ) -> anyhow::Result<Scope> {
-        let start = || RoleRuntime::start(&node.hosted.runtime);
-        let runtime = self.scheduler.role_runtime.0.get_or_try_init(start).await?.clone();
-        Ok(Scope::Client { authorization: Arc::new(authorization), runtime })
-    }
-
     /// Returns the client whose request calls this store, if the store has other rights and must give
     /// them up.
     pub(super) fn calling_client(&self) -> Option<Authorization> {
@@ -118,7 +82,7 @@ impl LocalStore {
         if self.authorization.is_application()
             && !self.keeps_rights
             && !Self::is_in_handler()
-            && self.scheduler.role_runtime.is_current()
+            && self.scheduler.node.upgrade().is_some_and(|it| it.hosted.role_runtime.is_current())
         {
             let detail = "a task that was spawned behind a Role used a Store that does not know the \
                 client. Clone or extract the Store in the handler, and move that into the task. For the \

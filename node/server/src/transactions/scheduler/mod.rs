@@ -44,7 +44,6 @@ use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
 use crate::transactions::live::LiveQueries;
 use crate::transactions::once::RecordsInFlight;
-use crate::transactions::rights::RoleRuntime;
 use crate::transactions::scheduler::arbiter::{Arbiter, Speed};
 use crate::transactions::scheduler::busy_keys::BusyKeys;
 use crate::transactions::scheduler::queue::{Queue, Waiter};
@@ -78,7 +77,6 @@ pub struct Scheduler {
     arbiter: Arbiter,
     pub(super) once_records: RecordsInFlight,
     pub(super) live_queries: LiveQueries,
-    pub(super) role_runtime: RoleRuntime,
     /// Whether the application has a `WebSessionStore`.
     pub(super) has_web_sessions: AtomicBool,
     retries: IntCounter,
@@ -103,7 +101,6 @@ impl Scheduler {
             arbiter: Arbiter::default(),
             once_records: RecordsInFlight::default(),
             live_queries: LiveQueries::register(node)?,
-            role_runtime: RoleRuntime::default(),
             has_web_sessions: AtomicBool::new(false),
             retries: counter(&node.registry, "hearth_transaction_retries_total", help)?,
             local_reads: counter(
