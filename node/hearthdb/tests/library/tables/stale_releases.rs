@@ -173,24 +173,39 @@ async fn two_later_builds_of_one_release_stop_only_the_backfills() -> Result<()>
 async fn a_release_that_was_rolled_back_no_longer_counts() {
     for nodes in [1, 3] {
         let mut cluster = start(nodes, first, &[]).await;
+        let writer = api(&cluster, nodes - 1);
+        let load = tokio::spawn(async move {
+            let request = format!("PUT /v1/kv/{}", JSON.key(2));
+            loop {
+                // A write fails while its node restarts.
+                drop(writer.request_ok(&request, r#"{"balance": 1}"#).await);
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        });
         for version in ["2", "3", "4"] {
             cluster.upgrade(later(version)).await.unwrap();
             deposit(&cluster).await;
             cluster.upgrade(first).await.unwrap();
             assert_backfill_has_run(&cluster).await;
         }
+        load.abort();
     }
 }
 
 #[tokio::test]
-async fn a_member_that_is_down_does_not_hold_up_a_rollback() {
-    let mut cluster = start(3, first, &[]).await;
-    cluster.upgrade(later("2")).await.unwrap();
-    cluster.upgrade_node(0, first).await.unwrap();
-    cluster.upgrade_node(1, first).await.unwrap();
-    cluster.stop(2).await.unwrap();
-    cluster.upgrade_node(0, later("3")).await.unwrap();
-    cluster.upgrade_node(0, first).await.unwrap();
+async fn a_member_that_is_down_or_removed_does_not_hold_up_a_rollback() {
+    for is_removed in [false, true] {
+        let mut cluster = start(3, first, &[]).await;
+        cluster.upgrade(later("2")).await.unwrap();
+        cluster.upgrade_node(0, first).await.unwrap();
+        cluster.upgrade_node(1, first).await.unwrap();
+        cluster.stop(2).await.unwrap();
+        if is_removed {
+            api(&cluster, 0).request_ok("DELETE /v1/cluster/members/n3", "").await.unwrap();
+        }
+        cluster.upgrade_node(0, later("3")).await.unwrap();
+        cluster.upgrade_node(0, first).await.unwrap();
+    }
 }
 
 #[tokio::test]
