@@ -419,3 +419,30 @@ impl Drop for JobCall {
         self.end(CallState::Failed);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_beyond_the_limit_are_not_recorded() {
+        let mut calls = Vec::new();
+        let mut begin = |list| {
+            let fingerprint = Fingerprint { list, call: Some(list), site: Some(0) };
+            JobAttempt::begin_call(&mut calls, fingerprint).map(|(index, _)| index)
+        };
+        assert!((0..1000).map(&mut begin).eq((0..1000).map(Ok)));
+        assert_eq!(begin(1000), Err(TOO_MANY_CALLS));
+    }
+
+    #[test]
+    fn the_format_is_frozen() {
+        let json = concat!(
+            r#"{"build":1,"calls":[[{"list":2,"call":3,"site":4},{"done":5}],"#,
+            r#"[{"list":2,"call":null,"site":null},"new"],[{"list":6,"call":7,"site":8},"#,
+            r#"{"at":{"rows":9,"after":"a/1","last":"a/2","window":["b","c"]}}]]}"#
+        );
+        let record: Record = serde_json::from_str(json).unwrap();
+        assert_eq!(serde_json::to_string(&record).unwrap(), json);
+    }
+}

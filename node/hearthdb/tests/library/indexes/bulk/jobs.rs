@@ -356,20 +356,6 @@ async fn a_call_on_a_remote_store_must_be_safe_to_repeat() {
 }
 
 #[tokio::test]
-#[ignore = "slow: commits 1,000 transactions in turn"]
-async fn calls_beyond_the_limit_must_be_safe_to_repeat() {
-    async fn handler(job: Job) -> Result<()> {
-        for _ in 0..999 {
-            job.store().list(RESULTS).delete().await?;
-        }
-        pay(job.store().list(ACCOUNTS), 1, NEVER).await?;
-        job.store().list(RESULTS).delete().await?;
-        pay(job.store().list(ACCOUNTS), 10, NEVER).await.map(drop)
-    }
-    assert_refused(handler, "its first 1000 calls", 1).await;
-}
-
-#[tokio::test]
 async fn only_the_current_attempt_can_commit() {
     let (sender, mut attempts) = mpsc::unbounded_channel();
     let handler = move |job: Job| {
