@@ -84,9 +84,9 @@ impl Term {
         self.check_order(&lower, equal_parts)?;
         self.check_order(&upper, equal_parts)?;
         if let Bound::Included(end) | Bound::Excluded(end) = bounds.end_bound()
-            && upper.iter().skip(equal_parts + 1).any(|part| part.get("Some").is_some())
+            && upper.iter().skip(1).any(|part| part.get("Some").is_some())
         {
-            self.check_enclosed_none(&range, end, &upper, equal_parts)?;
+            self.check_enclosed_none(&range, end, &upper)?;
         }
         Ok(match (lower.first(), upper.first()) {
             (None, Some(first)) if !first.is_null() => {
@@ -133,15 +133,15 @@ impl Term {
         range: &KeyRange,
         end: &A,
         tagged: &[Value],
-        equal_parts: usize,
     ) -> Result<()> {
         let json = to_json(end)?;
         let parts: Vec<&RawValue> = serde_json::from_str(&json).map_err(|_| wrong_length())?;
         let mut term = self.clone();
         for (position, (part, tagged)) in parts.iter().zip(tagged).enumerate() {
-            if position > equal_parts
+            let is_enclosed = |none: Term| range.start < none.text && range.contains(&none.text);
+            if position > 0
                 && tagged.get("Some").is_some()
-                && range.contains(&term.clone().with_part(&())?.text)
+                && is_enclosed(term.clone().with_part(&())?)
             {
                 let path = Field::new(self.fields_left[position]).path;
                 return Err(invalid(format!(

@@ -4,7 +4,7 @@ use std::ops::{Bound, RangeBounds};
 
 use chrono::{DateTime, FixedOffset, Utc};
 use hearth::testing::Cluster;
-use hearth::{App, Index, NodeErrorKind, Result, Store, Table};
+use hearth::{App, Code, Index, NodeErrorKind, Result, Store, Table};
 use hearthdb_testkit::http::encode;
 use hearthdb_testkit::seed;
 use rand::RngExt;
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::deployment::two_versions;
-use crate::backends::remote;
+use crate::backends::{assert_fails, remote};
 use crate::{api, empty_app, logs, start};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -110,7 +110,7 @@ async fn check_queries(store: &Store, rng: &mut StdRng) -> Result<()> {
     let rows = store.list(PAYMENTS).await?;
     let samples = [random_payment(rng), random_payment(rng)];
     macro_rules! check {
-        ($index:expr, $value:expr) => {{
+        ($index:expr, $value:expr $(, $with_none:expr)?) => {{
             let scan = rows.iter().filter_map(|row| Some(($value(&row.value)?, row.name)));
             let mut scan = Vec::from_iter(scan);
             scan.sort_by(|a, b| a.partial_cmp(b).unwrap());
@@ -123,6 +123,15 @@ async fn check_queries(store: &Store, rng: &mut StdRng) -> Result<()> {
             for range in
                 [(start, end), (equal.clone(), equal), (Bound::Unbounded, Bound::Unbounded)]
             {
+                $(if let Bound::Included(end) | Bound::Excluded(end) = range.1
+                    && let Some(none) = $with_none(end)
+                    && range.contains(&none)
+                    && range.0 != Bound::Included(none)
+                {
+                    let refused = store.list($index).range(range).count().await;
+                    assert_fails(refused, Code::InvalidParameter, "is None");
+                    continue;
+                })?
                 let selected = scan.iter().filter(|(value, _)| range.contains(value));
                 let expected = Vec::from_iter(selected.map(|(_, name)| *name));
                 let actual = store.list($index).range(range.clone()).names().await?;
@@ -131,7 +140,8 @@ async fn check_queries(store: &Store, rng: &mut StdRng) -> Result<()> {
         }};
     }
     check!(BY_TIME, |row: &Payment| Some(row.paid_at.to_utc()));
-    check!(BY_AMOUNT, |row: &Payment| Some((row.amount, row.risk)));
+    let with_none = |(amount, risk): (Decimal, Option<f64>)| risk.map(|_| (amount, None));
+    check!(BY_AMOUNT, |row: &Payment| Some((row.amount, row.risk)), with_none);
     check!(BY_RISK, |row: &Payment| Some((row.risk?, row.is_settled)));
     check!(BY_EMAIL, email);
 
