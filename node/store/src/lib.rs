@@ -153,7 +153,9 @@ impl Store {
 
 impl Clone for Store {
     fn clone(&self) -> Self {
-        Self(self.0.for_clone().unwrap_or_else(|| Arc::clone(&self.0)), self.1.clone())
+        // The clone may move to another task, which must still know its request or job.
+        let backend = self.0.for_clone().unwrap_or_else(|| Arc::clone(&self.0));
+        Self(backend, self.1.clone().or_else(queue::JobAttempt::current))
     }
 }
 

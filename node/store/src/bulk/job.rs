@@ -203,6 +203,11 @@ impl JobAttempt {
         Arc::new(Self { options, started: Instant::now(), state, calls: Mutex::new(calls) })
     }
 
+    /// Returns the attempt whose handler is calling.
+    pub(crate) fn current() -> Option<Arc<Self>> {
+        ATTEMPT.try_with(Arc::clone).ok()
+    }
+
     /// Returns a store whose calls belong to this attempt in any task.
     pub fn store(self: &Arc<Self>) -> Store {
         Store(Arc::clone(&self.options.store.0), Some(Arc::clone(self)))
@@ -289,7 +294,7 @@ impl JobContext {
         store: &Store,
         fingerprint: impl FnOnce() -> Result<Fingerprint>,
     ) -> Result<(Self, CallProgress)> {
-        let attempt = ATTEMPT.try_with(Arc::clone).ok().or_else(|| store.1.clone());
+        let attempt = JobAttempt::current().or_else(|| store.1.clone());
         let Some(attempt) = attempt.filter(|attempt| !attempt.has_succeeded()) else {
             return Ok((Self::Outside, CallProgress::New));
         };

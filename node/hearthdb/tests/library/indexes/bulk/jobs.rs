@@ -240,6 +240,9 @@ async fn captured_stores_spawned_tasks_and_concurrent_calls_are_recorded() {
     async fn handler(job: Job, captured: Store) -> Result<()> {
         let failing = in_first_attempt(&job, 110);
         let spawned = tokio::spawn(pay(job.store().current().list(BY_RANK), 1, NEVER));
+        let clone = captured.clone();
+        let with_clone = async move { pay(clone.list(ACCOUNTS).range(2..4), 1000, NEVER).await };
+        tokio::spawn(with_clone).await.unwrap()?;
         let (large, small) = tokio::join!(
             pay(captured.list(ACCOUNTS), 10, failing),
             pay(captured.list(ACCOUNTS).range(..2), 100, NEVER),
@@ -255,7 +258,7 @@ async fn captured_stores_spawned_tasks_and_concurrent_calls_are_recorded() {
     let cluster = start(1, app, &[]).await;
     let store = fill_and_enqueue(&cluster, 120).await;
     assert_eq!(failure(&store).await, None);
-    assert_cents(&store, &[(0..2, 111), (2..120, 11)]).await;
+    assert_cents(&store, &[(0..2, 111), (2..4, 1011), (4..120, 11)]).await;
 }
 
 #[tokio::test]
