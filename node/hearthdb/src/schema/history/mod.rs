@@ -192,7 +192,6 @@ impl History {
         let mut later_builds = started.skip_while(|other| *other != own);
         versions.last() == Some(&own.version)
             && later_builds.all(|other| other.has_declarations_of(own))
-            && !follows_higher_version(&self.builds, &own.version)
     }
 
     /// Returns whether `own` is, as far as it is known, the last build that has started on `member`.

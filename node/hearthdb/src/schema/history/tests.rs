@@ -69,7 +69,8 @@ fn the_newest_release_is_the_last_to_be_listed() {
         ("0/a/1 0/a/2", "0/a/1", [true, true]),
         ("0/a/1 0/b/2", "0/a/1", [false, false]),
         ("0/a/1 0/b/2 0/a/3", "0/a/3", [false, true]),
-        ("1.10 1.9", "1.9", [false, false]),
+        ("1.10 1.9", "1.9", [false, true]),
+        ("1.0 2.0 1.0 1.1", "1.1", [false, true]),
         ("2027.1 1.0 1.1", "1.1", [true, true]),
         ("b a", "a", [true, true]),
     ] {
