@@ -12,6 +12,7 @@ use crate::bulk::{PAGE_ROWS_MAX, Pages, Site};
 use crate::packed_keys::PackedKeys;
 use crate::queue::layout::JobRow;
 use crate::transaction::index_scan::index_position;
+use crate::transaction::run::RETRY_TIME_MAX;
 use crate::{Code, Error, Outcome, Result, Store, Transaction};
 
 /// Maximum number of rows in a page that only deletes.
@@ -140,6 +141,7 @@ pub(super) struct BulkChange {
     is_reverse: bool,
     limit: usize,
     phase: Phase,
+    started: Instant,
     /// The keys that follow those in `pages`.
     keys: PackedKeys,
     pages: Pages,
@@ -166,6 +168,7 @@ impl BulkChange {
             is_reverse: target.request.is_reverse,
             limit: target.limit,
             phase: Phase::Dividing,
+            started: Instant::now(),
             keys: PackedKeys::new(None),
             pages: Pages::new(Vec::new(), page_rows_max),
             resumed_after: None,
@@ -255,6 +258,7 @@ impl BulkChange {
             last: self.last.clone(),
             window: self.window.clone(),
         });
+        let progress = position.map_or(CallProgress::Done(self.rows_done), CallProgress::At);
         let is_whole = self.phase == Phase::Whole;
         let time_left = self.scope.job.call().filter(|_| is_whole).map(JobCall::time_left);
         Ok(Some(BulkPage {
@@ -264,10 +268,7 @@ impl BulkChange {
             is_whole,
             // The rest is for pages, without which a short timeout would never let the job progress.
             deadline: time_left.and_then(|time| Instant::now().checked_add(time / 2)),
-            progress: self.scope.job.is_recorded().then(|| match position {
-                Some(position) => CallProgress::At(position),
-                None => CallProgress::Done(self.rows_done),
-            }),
+            progress: self.scope.job.is_recorded().then_some(progress),
         }))
     }
 
@@ -285,6 +286,14 @@ impl BulkChange {
             }
             // The application's own errors, and a value that is too large, may have the codes of the limits.
             Err(PageError::Rows(error)) if is_whole && error.response_code() != Code::Internal => {
+                (error, false)
+            }
+            // A node that is merely busy says nothing about the size of the change.
+            Err(PageError::Transaction(error))
+                if is_whole
+                    && error.response_code() == Code::Overloaded
+                    && self.started.elapsed() < RETRY_TIME_MAX =>
+            {
                 (error, false)
             }
             Err(PageError::Rows(error) | PageError::Transaction(error)) => {

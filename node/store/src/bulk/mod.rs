@@ -238,13 +238,16 @@ fn not_repeatable(effect: &str, reason: &str) -> Error {
 }
 
 async fn delete(target: Result<Target>, site: Site) -> Result<u64> {
-    let mut bulk = BulkChange::begin(target?, Kind::Delete, site).await?;
+    let target = target?;
+    // With a limit, a second call would delete further rows.
+    let is_repeatable = target.limit == usize::MAX;
+    let mut bulk = BulkChange::begin(target, Kind::Delete, site).await?;
     while let Some(page) = bulk.next_page().await? {
         let is_recorded = page.is_recorded();
         let result = match commit_deletes(&bulk.store, page.clone()).await {
-            // A job must be able to free space, and a delete is safe to repeat.
+            // A job must be able to free space.
             Err(PageError::Transaction(error))
-                if is_recorded && error.code() == Code::StorageFull =>
+                if is_recorded && is_repeatable && error.code() == Code::StorageFull =>
             {
                 commit_deletes(&bulk.store, page.unrecorded()).await
             }

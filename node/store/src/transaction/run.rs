@@ -18,7 +18,7 @@ use crate::{Code, Error, Key, Outcome, Result, Store};
 const RUN_TIME_MAX: Duration = Duration::from_secs(5);
 /// Time for which a transaction is retried after its first conflict. The first attempt does not
 /// count, because it may have waited for a failover.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
+pub(crate) const RETRY_TIME_MAX: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// Set while a closure is polled.
