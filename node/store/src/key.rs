@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use unicode_normalization::char::is_combining_mark;
 
 use crate::name::validate;
 use crate::name::{Name, NamePrefix, ToName, decode_name, key_text};
@@ -91,7 +92,8 @@ impl<T, K> Table<T, K> {
         let mut text = self.prefix.to_string();
         prefix.append_prefix(&mut text);
         let last = text[self.prefix.len()..].chars().next_back();
-        let is_ambiguous = last.map_or(self.is_ambiguous, char::is_alphanumeric);
+        let is_in_word = |last: char| last.is_alphanumeric() || is_combining_mark(last);
+        let is_ambiguous = last.map_or(self.is_ambiguous, is_in_word);
         Table { prefix: text.into(), is_ambiguous, types: PhantomData }
     }
 

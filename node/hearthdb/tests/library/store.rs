@@ -209,7 +209,8 @@ async fn a_query_refuses_a_text_prefix_that_ends_within_a_word() -> Result<()> {
     for name in ["1/a", "12/a", "ann/a", "anna/a", "anné/a", "ano/a"] {
         store.put(NOTES.key(name), &0).await?;
     }
-    for part in [NOTES.within(1), NOTES.within("anné"), NOTES.within("ann").within("")] {
+    for prefix in ["1", "anné", "anne\u{301}"] {
+        let part = NOTES.within(prefix).within("");
         for refused in [
             store.list(&part).await.map(drop),
             store.list(&part).count().await.map(drop),

@@ -29,6 +29,8 @@ struct User {
 const USERS: Table<User, u64> = Table::new("users/");
 const JSON: Table<Value, u64> = Table::new("users/");
 
+type Edit = fn(&mut User);
+
 fn old() -> App {
     App::new("club", "1").table(USERS)
 }
@@ -61,7 +63,7 @@ async fn an_older_release_drops_a_nested_field_only_on_purpose() -> Result<()> {
         "by_name": {"a": oslo, "b": rome},
         "plans": ["Gold", "Free"],
     });
-    let cases: [(&str, fn(&mut User), bool); 13] = [
+    let cases: [(&str, Edit, bool); 13] = [
         ("another column", |user| user.email.push('a'), true),
         ("no home", |user| user.home = None, true),
         ("the first office closes", |user| drop(user.offices.remove(0)), true),
