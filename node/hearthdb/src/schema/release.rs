@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::io::{self, Read};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -25,8 +25,9 @@ pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases")
 const RELEASES_MAX: usize = 1000;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The beginning of an executable has its build ID, the linker's hash of all of it. Without one, it still
-/// has the sizes of the segments, and the relocations, whose addresses any change of the code shifts.
-const EXECUTABLE_HEAD_BYTES: u64 = 1 << 20;
+/// has the sizes of the segments, and the relocations, whose addresses any change of the code shifts. Its end
+/// has anything that was appended after linking.
+const EXECUTABLE_END_BYTES: u64 = 1 << 20;
 
 pub(crate) static EXECUTABLE_HASH: LazyLock<Option<u64>> = LazyLock::new(|| {
     let warn = |error: &io::Error| {
@@ -37,12 +38,18 @@ pub(crate) static EXECUTABLE_HASH: LazyLock<Option<u64>> = LazyLock::new(|| {
 
 fn hash_executable() -> io::Result<u64> {
     // The first also works after the file has been replaced.
-    let file = File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))?;
+    hash_file(File::open("/proc/self/exe").or_else(|_| File::open(std::env::current_exe()?))?)
+}
+
+fn hash_file(mut file: File) -> io::Result<u64> {
+    let length = file.metadata()?.len();
+    let mut ends = Vec::new();
+    for start in [0, length.saturating_sub(EXECUTABLE_END_BYTES)] {
+        file.seek(SeekFrom::Start(start))?;
+        (&file).take(EXECUTABLE_END_BYTES).read_to_end(&mut ends)?;
+    }
     let mut hasher = DefaultHasher::new();
-    file.metadata()?.len().hash(&mut hasher);
-    let mut head = Vec::new();
-    file.take(EXECUTABLE_HEAD_BYTES).read_to_end(&mut head)?;
-    head.hash(&mut hasher);
+    (length, ends).hash(&mut hasher);
     Ok(hasher.finish())
 }
 
@@ -202,4 +209,21 @@ pub(super) fn with_remedy(error: Error) -> Error {
         release starts and no backfill runs. Put back a value from its history, as from \
         `hearth kv history hearth/releases`, or delete both keys to forget the releases";
     Error::new(Code::UnexpectedValue, detail).with_cause(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+
+    use super::*;
+
+    #[test]
+    fn executables_with_other_appended_data_are_other_builds() {
+        let [first, again, second] = [1, 1, 2].map(|appended| {
+            let mut file = tempfile::tempfile().unwrap();
+            file.write_all(&[&vec![0; 3 << 20][..], &[appended]].concat()).unwrap();
+            hash_file(file).unwrap()
+        });
+        assert!(first == again && first != second);
+    }
 }
