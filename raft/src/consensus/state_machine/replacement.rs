@@ -59,6 +59,8 @@ pub(crate) struct Replacer {
     pub(crate) failure: watch::Sender<Option<String>>,
     /// Held during a replacement, including the return to the node's own files.
     pub(crate) turn: Mutex<()>,
+    /// Notified when the leader offers a snapshot that is ahead of this node's log.
+    pub(crate) snapshot_offered: Notify,
 }
 
 impl Replacer {
@@ -176,13 +178,17 @@ impl Replacer {
         }
     }
 
-    /// Waits until this node has applied or skipped the entry `index`.
+    /// Waits until this node has applied or skipped the entry `index`. Fails if it needs a snapshot for
+    /// that, which it cannot receive while the caller keeps a staged checkpoint.
     pub(crate) async fn wait_until_applied(&self, index: u64) -> io::Result<()> {
         let mut applied = self.live.subscribe();
-        let reached = timeout(APPLY_TIMEOUT, applied.wait_for(|applied| *applied >= index)).await;
-        reached
-            .map(drop)
-            .map_err(|_| io::Error::other("this node is behind the member's checkpoint"))
+        let reached = timeout(APPLY_TIMEOUT, applied.wait_for(|applied| *applied >= index));
+        let is_reached = tokio::select! {
+            biased;
+            reached = reached => reached.is_ok(),
+            () = self.snapshot_offered.notified() => false,
+        };
+        is_reached.ok_or_else(|| io::Error::other("this node is behind the member's checkpoint"))
     }
 
     /// Installs `received` once it has caught up with this node. Stops the node if the manifest

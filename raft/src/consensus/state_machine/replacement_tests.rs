@@ -45,9 +45,8 @@ impl Node {
         stage(source.machine.checkpoints.pin(), &self.machine.checkpoints).unwrap()
     }
 
-    /// Swaps in `staged`, and commits entries 7 to 9 while the state is unloaded.
-    async fn swap(&mut self, staged: StagedCheckpoint) -> io::Result<()> {
-        let replacer = Arc::new(Replacer {
+    fn replacer(&self) -> Arc<Replacer> {
+        Arc::new(Replacer {
             live: self.machine.handle.clone(),
             log: self.machine.log.clone(),
             checkpoints: Arc::clone(&self.machine.checkpoints),
@@ -57,7 +56,13 @@ impl Node {
             scrub_request: Arc::default(),
             failure: watch::Sender::new(None),
             turn: Default::default(),
-        });
+            snapshot_offered: Default::default(),
+        })
+    }
+
+    /// Swaps in `staged`, and commits entries 7 to 9 while the state is unloaded.
+    async fn swap(&mut self, staged: StagedCheckpoint) -> io::Result<()> {
+        let replacer = self.replacer();
         let ((loaded, is_loaded), (resume, may_resume)) = (oneshot::channel(), oneshot::channel());
         let swapper = Arc::clone(&replacer);
         let install = async move |received| {
@@ -114,4 +119,27 @@ async fn failure_returns_to_the_own_files() {
     assert!(error.to_string().contains("differs"), "{error}");
     assert_eq!(node.machine.checkpoints.last_position().index(), 2);
     node.assert_has_all_entries().await;
+}
+
+#[tokio::test]
+async fn repair_that_waits_for_purged_entries_gives_way_to_a_snapshot() {
+    let node = Node::with_checkpoint(2, 1).await;
+    let source = Node::with_checkpoint(4, 1).await;
+    let replacer = node.replacer();
+    let swapper = Arc::clone(&replacer);
+    let repair = replacer.replace(node.stage_from(&source), move |received| swapper.swap(received));
+    // The leader repeats its offer. These end long before the repair would give up by itself.
+    let offers = async {
+        for _ in 0..3000 {
+            replacer.snapshot_offered.notify_waiters();
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    let error = tokio::select! {
+        result = repair => result.unwrap_err(),
+        () = offers => panic!("the repair has kept its checkpoint"),
+    };
+    assert!(error.to_string().contains("behind"), "{error}");
+    assert_eq!(node.machine.handle.view().unwrap().applied_index(), 2);
+    assert_eq!(node.stage_from(&source).index(), 4);
 }

@@ -92,6 +92,9 @@ impl RpcServer {
             return with_keepalives(writer, self.acknowledge_from_log(vote, &meta)).await;
         }
         tracing::info!(index = meta.last_log_id.map(|id| id.index), "receiving a snapshot");
+        if self.is_behind(&meta) {
+            self.replacer.snapshot_offered.notify_waiters();
+        }
 
         let incoming = with_keepalives(writer, async {
             let manifest = unless_superseded(superseded.as_mut(), read_manifest(reader)).await?;

@@ -190,6 +190,7 @@ impl RaftStore {
             scrub_request: Arc::clone(&context.scrub_request),
             failure: context.failure.clone(),
             turn: tokio::sync::Mutex::default(),
+            snapshot_offered: tokio::sync::Notify::new(),
         });
         let (peers, leadership) = (Arc::clone(&self.router.peers), self.router.leadership.clone());
         let repairer = StateRepairer {
