@@ -20,3 +20,8 @@ pub const WORKER_PREFIX: &str = "hearth/workers/";
 pub const SCHEDULE_PREFIX: &str = "hearth/schedules/";
 /// Prefix of the record that the holder of a job's lock leaves to the next. The name of the lock follows.
 pub const JOB_RECORD_PREFIX: &str = "hearth/jobs/";
+
+/// Prefix of the web sessions of an application, by the hash of their ID.
+pub const WEB_SESSION_PREFIX: &str = "web_sessions/";
+/// Prefix of the web sessions that were deleted recently, and may still get a new ID.
+pub const DELETED_WEB_SESSION_PREFIX: &str = "web_sessions_deleted/";

@@ -19,6 +19,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use hearthdb_model::keys::{DELETED_WEB_SESSION_PREFIX, WEB_SESSION_PREFIX};
 use hearthdb_model::limits::TTL_MS_MAX;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::{Code, Error, Store, Table, Transaction};
@@ -31,9 +32,9 @@ use tower_sessions_core::session_store::{self, Result, SessionStore};
 use crate::web_sessions::row::{Change, Origin, Row};
 
 /// By the hash of the ID. Sessions outlive deployments, so the keys are frozen.
-const WEB_SESSIONS: Table<Row> = Table::new("web_sessions/");
+const WEB_SESSIONS: Table<Row> = Table::new(WEB_SESSION_PREFIX);
 /// By the same hash.
-const TOMBSTONES: Table<Tombstone> = Table::new("web_sessions_deleted/");
+const TOMBSTONES: Table<Tombstone> = Table::new(DELETED_WEB_SESSION_PREFIX);
 /// Maximum time from a `cycle_id` to the end of its handler.
 const TOMBSTONE_TTL: Duration = Duration::from_secs(600);
 
