@@ -24,7 +24,7 @@ use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode};
+use http::HeaderMap;
 use tracing::Span;
 
 pub use crate::traces::filter::SpanFilter;
@@ -36,17 +36,23 @@ pub const TARGET: &str = "hearth::trace";
 /// The header that carries a request's trace ID and sampling decision:
 /// <https://www.w3.org/TR/trace-context/>.
 const TRACEPARENT: &str = "traceparent";
+/// The header in which tracing systems pass their own data, such as a sampler's threshold.
+const TRACESTATE: &str = "tracestate";
+/// Maximum size of a trace's state, which each of its spans copies. The specification requires 512.
+const STATE_BYTES_MAX: usize = 512;
 
 /// Maximum time to wait for the collector during shutdown.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The identifiers needed to start a child span.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TraceContext {
     /// The ID of the trace.
     pub trace_id: u128,
     /// The ID of the parent span.
     pub span_id: u64,
+    /// The value of `tracestate`, or empty.
+    pub state: String,
 }
 
 impl TraceContext {
@@ -71,7 +77,20 @@ fn parse_traceparent(text: &str) -> Option<(TraceContext, bool)> {
     {
         return None;
     }
-    Some((TraceContext { trace_id, span_id: span_id.try_into().ok()? }, flags & 1 == 1))
+    let span_id = span_id.try_into().ok()?;
+    Some((TraceContext { trace_id, span_id, state: String::new() }, flags & 1 == 1))
+}
+
+/// Returns the first entries of the `tracestate` headers that fit in [`STATE_BYTES_MAX`].
+fn trace_state(headers: &HeaderMap) -> String {
+    let lists = headers.get_all(TRACESTATE).iter().filter_map(|value| value.to_str().ok());
+    let entries = lists.flat_map(|list| list.split(',')).map(str::trim).filter(|it| !it.is_empty());
+    let mut bytes = 0;
+    let fitting = entries.take_while(|entry| {
+        bytes += entry.len() + 1;
+        bytes <= STATE_BYTES_MAX + 1
+    });
+    fitting.collect::<Vec<_>>().join(",")
 }
 
 /// [`Exporter::current`], once any node of this process exports traces.
@@ -87,13 +106,11 @@ pub fn is_sampled() -> bool {
     current().is_some()
 }
 
-/// Records the status of a response. A server error makes the span fail. The span must have the
-/// fields `http.response.status_code` and `otel.status_description`.
-pub fn record_status(span: &Span, status: StatusCode) {
-    span.record("http.response.status_code", i64::from(status.as_u16()));
-    if status.is_server_error() {
-        span.record("otel.status_description", status.canonical_reason().unwrap_or_default());
-    }
+/// Marks a span as failed. `error_type` must have few distinct values. The span must have the fields
+/// `error.type` and `otel.status_description`.
+pub fn record_failure(span: &Span, error_type: &str, description: &str) {
+    span.record("error.type", error_type);
+    span.record("otel.status_description", description);
 }
 
 /// The connection between the spans of `tracing` and one node's collector.
@@ -135,7 +152,7 @@ impl Tracer {
     ) -> Option<Span> {
         let header = headers.get(TRACEPARENT).and_then(|value| value.to_str().ok());
         let parent = match header.and_then(parse_traceparent) {
-            Some((parent, true)) => Some(parent),
+            Some((parent, true)) => Some(TraceContext { state: trace_state(headers), ..parent }),
             None if rand::random::<f64>() * 100.0 < self.sample_percent => None,
             Some((_, false)) | None => return None,
         };

@@ -35,9 +35,10 @@ fn client_sampling_decision_overrides_random_sampling() {
     let client = TraceContext {
         trace_id: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c,
         span_id: 0xb7ad_6b71_6920_3331,
+        state: String::new(),
     };
     for (percent, headers, expected) in [
-        (0.0, headers_with(SAMPLED), Some(Some(client))),
+        (0.0, headers_with(SAMPLED), Some(Some(client.clone()))),
         (100.0, headers_with(SAMPLED), Some(Some(client))),
         (0.0, headers_with(NOT_SAMPLED), None),
         (100.0, headers_with(NOT_SAMPLED), None),
@@ -52,13 +53,26 @@ fn client_sampling_decision_overrides_random_sampling() {
             assert!(expected.is_some(), "an untraced request created a span");
             Span::none()
         });
-        assert_eq!(span.map(|_| *parent.lock()), expected, "{percent}% with {headers:?}");
+        assert_eq!(span.map(|_| parent.lock().clone()), expected, "{percent}% with {headers:?}");
     }
 }
 
 #[test]
+fn trace_state_joins_headers_and_keeps_whole_entries() {
+    let state = |lists: &[&str]| {
+        let name = || http::HeaderName::from_static(TRACESTATE);
+        trace_state(&lists.iter().map(|list| (name(), list.parse().unwrap())).collect())
+    };
+    assert_eq!(state(&[]), "");
+    assert_eq!(state(&["ot=th:c, a=1", "", "b=2"]), "ot=th:c,a=1,b=2");
+    let fitting = format!("a={},b={}", "x".repeat(254), "y".repeat(253));
+    assert_eq!(fitting.len(), STATE_BYTES_MAX);
+    assert_eq!(state(&[&fitting, "c=3"]), fitting);
+}
+
+#[test]
 fn traceparent_follows_the_specification() {
-    let context = TraceContext { trace_id: 0xab, span_id: 0xcd };
+    let context = TraceContext { trace_id: 0xab, span_id: 0xcd, state: String::new() };
     let (trace, span) = (format!("{:032x}", 0xab), format!("{:016x}", 0xcd));
     for (header, is_sampled) in [
         (context.to_header_value(), Some(true)),

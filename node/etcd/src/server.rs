@@ -101,15 +101,18 @@ impl Server {
         let transport = if grpc::is_grpc(request) { Transport::Grpc } else { Transport::Gateway };
         let method = &METHODS[methods::find(transport, request.uri().path())?];
         tracer.start_request_span(request.headers(), || {
+            let name = method.path.trim_start_matches('/');
             tracing::info_span!(
                 target: traces::TARGET,
                 parent: None,
                 "call",
-                otel.name = method.path.trim_start_matches('/'),
+                otel.name = name,
                 otel.kind = "server",
                 otel.status_description = Empty,
-                rpc.method = method.name(),
-                http.response.status_code = Empty,
+                "error.type" = Empty,
+                rpc.system.name = "grpc",
+                rpc.method = name,
+                rpc.response.status_code = Empty,
             )
         })
     }
@@ -206,13 +209,41 @@ async fn serve(surface: ApiSurface, mut request: Request) -> Result<Response, !>
     })
 }
 
-/// Runs a call within its span, which ends when the response starts.
+/// Runs a call within its span, which ends when the response starts. The span follows
+/// <https://opentelemetry.io/docs/specs/semconv/rpc/grpc/>, also for a call through the gateway.
 async fn traced(span: Span, call: impl Future<Output = Response>) -> Response {
     let response = call.instrument(span.clone()).await;
-    if let Some(status) = response.extensions().get::<StatusCode>() {
-        traces::record_status(&span, *status);
+    if let Some(code) = response.extensions().get::<Code>() {
+        let (name, is_server_error) = code_name(*code);
+        span.record("rpc.response.status_code", name);
+        if is_server_error {
+            traces::record_failure(&span, name, "");
+        }
     }
     response
+}
+
+/// Returns gRPC's name of `code`, and whether the code blames the server.
+fn code_name(code: Code) -> (&'static str, bool) {
+    match code {
+        Code::Ok => ("OK", false),
+        Code::Cancelled => ("CANCELLED", false),
+        Code::Unknown => ("UNKNOWN", true),
+        Code::InvalidArgument => ("INVALID_ARGUMENT", false),
+        Code::DeadlineExceeded => ("DEADLINE_EXCEEDED", true),
+        Code::NotFound => ("NOT_FOUND", false),
+        Code::AlreadyExists => ("ALREADY_EXISTS", false),
+        Code::PermissionDenied => ("PERMISSION_DENIED", false),
+        Code::ResourceExhausted => ("RESOURCE_EXHAUSTED", false),
+        Code::FailedPrecondition => ("FAILED_PRECONDITION", false),
+        Code::Aborted => ("ABORTED", false),
+        Code::OutOfRange => ("OUT_OF_RANGE", false),
+        Code::Unimplemented => ("UNIMPLEMENTED", true),
+        Code::Internal => ("INTERNAL", true),
+        Code::Unavailable => ("UNAVAILABLE", true),
+        Code::DataLoss => ("DATA_LOSS", true),
+        Code::Unauthenticated => ("UNAUTHENTICATED", false),
+    }
 }
 
 /// Records the outcome of a call, and returns its response.
@@ -238,10 +269,10 @@ async fn finish(
     let elapsed = record.finish(&connection.server.node, &connection.throttle, completion);
     let status = completion.status;
     metrics.record_call(status, elapsed.await);
+    let code = result.as_ref().map_or_else(|error| error.status().code(), |_| Code::Ok);
     let mut response = result.unwrap_or_else(|error| transport.error_response(&error));
     if traces::is_sampled() {
-        // The HTTP status of a gRPC response is always 200.
-        response.extensions_mut().insert(status);
+        response.extensions_mut().insert(code);
     }
     response
 }

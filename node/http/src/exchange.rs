@@ -16,6 +16,7 @@ use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::parameters::first_value;
 use hearthdb_server::connections::request_id::{HEARTH_REQUEST_ID, request_id};
 use hearthdb_server::request::access::authentication::Secret;
+use hearthdb_server::request::metrics::UNKNOWN_ROUTE;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::request::record::{Completion, RequestRecord};
 use hearthdb_state::state::policy::Action;
@@ -88,9 +89,8 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
         request.extensions_mut().insert(sent_at);
     }
 
-    let tracer = node.tracer.as_ref();
-    let span = tracer
-        .and_then(|tracer| request_span::start(tracer, &request, &metrics.template, &request_id));
+    let template = Some(&*metrics.template).filter(|&template| template != UNKNOWN_ROUTE);
+    let span = request_span::start(connection, &request, template, &request_id);
     let mut response = match &span {
         None => authorize_and_handle(connection, &record, route, request).await,
         // Boxed so that this branch does not enlarge the future of untraced requests.

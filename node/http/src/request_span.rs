@@ -4,9 +4,9 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{HeaderName, HeaderValue};
 use axum::response::Response;
-use hearthdb_monitoring::traces::{self, Tracer};
+use hearthdb_monitoring::traces;
+use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::guarded_body::GuardedBody;
-use hearthdb_server::request::metrics::method_label;
 use hearthdb_server::request::streams::IsStream;
 use tracing::Span;
 use tracing::field::Empty;
@@ -15,24 +15,32 @@ use tracing::field::Empty;
 /// <https://www.w3.org/TR/trace-context-2/#traceresponse-header>.
 const TRACERESPONSE: HeaderName = HeaderName::from_static("traceresponse");
 
+/// The methods that a span names. Clients can invent others.
+const KNOWN_METHODS: [&str; 10] =
+    ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "QUERY"];
+
 /// Starts the span if the request is traced. Only the route is recorded, because paths and queries
-/// contain keys.
+/// contain keys. Otherwise, it follows <https://opentelemetry.io/docs/specs/semconv/http/http-spans/>.
 pub(super) fn start(
-    tracer: &Tracer,
+    connection: &Connection,
     request: &Request,
-    route: &str,
+    route: Option<&str>,
     request_id: &HeaderValue,
 ) -> Option<Span> {
-    tracer.start_request_span(request.headers(), || {
-        let method = method_label(request.method());
+    let server = &connection.server;
+    server.node.tracer.as_ref()?.start_request_span(request.headers(), || {
+        let method = KNOWN_METHODS.into_iter().find(|known| request.method() == *known);
+        let name = method.unwrap_or("HTTP");
         tracing::info_span!(
             target: traces::TARGET,
             parent: None,
             "request",
-            otel.name = format!("{method} {route}"),
+            otel.name = route.map_or_else(|| name.to_owned(), |route| format!("{name} {route}")),
             otel.kind = "server",
             otel.status_description = Empty,
-            http.request.method = method,
+            "error.type" = Empty,
+            url.scheme = if server.uses_tls() { "https" } else { "http" },
+            http.request.method = method.unwrap_or("_OTHER"),
             http.route = route,
             http.response.status_code = Empty,
             hearth.request_id = request_id.to_str().unwrap_or_default(),
@@ -42,7 +50,11 @@ pub(super) fn start(
 
 /// Ends the span once the response has been sent. A child span covers the sending.
 pub(super) fn end(span: Span, response: &mut Response) {
-    traces::record_status(&span, response.status());
+    let status = response.status();
+    span.record("http.response.status_code", i64::from(status.as_u16()));
+    if status.is_server_error() {
+        traces::record_failure(&span, status.as_str(), "");
+    }
     if let Some(context) = span.in_scope(traces::current)
         && let Ok(header) = HeaderValue::try_from(context.to_header_value())
     {

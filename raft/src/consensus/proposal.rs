@@ -1,5 +1,6 @@
 //! Tracks a command from submission until its result is delivered.
 
+use hearthdb_monitoring::traces;
 use hearthdb_state::command::{Command, DecodedCommand};
 use hearthdb_state::types::write_outcome::{ProposeError, ProposeResult};
 use tokio::sync::oneshot;
@@ -80,7 +81,9 @@ impl Caller {
     /// Delivers the result, unless that has already happened.
     pub(crate) fn respond(&mut self, outcome: ProposeResult) {
         if let (Some(span), Err(error)) = (self.span.take(), &outcome) {
-            span.record("otel.status_description", format!("{error:?}"));
+            let description = format!("{error:?}");
+            let variant = description.split(['(', ' ']).next().unwrap_or_default();
+            traces::record_failure(&span, variant, &description);
         }
         match self.recipient.take() {
             // The task may have stopped waiting.

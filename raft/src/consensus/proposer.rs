@@ -192,6 +192,7 @@ impl Proposer {
             "propose",
             otel.kind = kind,
             otel.status_description = Empty,
+            "error.type" = Empty,
             hearth.log_index = Empty,
         )
     }

@@ -97,11 +97,18 @@ impl LeaderRouter {
                     otel.kind = "client",
                     hearth.leader = member.name,
                 );
-                let TraceContext { trace_id, span_id } =
+                let TraceContext { trace_id, span_id, state } =
                     span.in_scope(traces::current).unwrap_or(parent);
-                let traced = RequestV1::WriteTraced { command: command.bytes(), trace_id, span_id };
+                let call = async {
+                    let (command, state) = (command.bytes(), state.as_str());
+                    let traced = RequestV1::WriteTracedV2 { command, trace_id, span_id, state };
+                    match link.call(&traced, timeout).await {
+                        Err(CallError::UnsupportedByPeer(_)) => link.call(&request, timeout).await,
+                        response => response,
+                    }
+                };
                 // Boxed, so that it does not enlarge the future of untraced writes.
-                Box::pin(link.call(&traced, timeout).instrument(span)).await
+                Box::pin(call.instrument(span)).await
             }
         };
         let (result, label) = match response {

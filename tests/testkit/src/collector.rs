@@ -33,6 +33,8 @@ pub struct Span {
     pub node: String,
     /// Trace ID in hexadecimal.
     pub trace_id: String,
+    /// The W3C `tracestate`.
+    pub trace_state: String,
     /// Span ID.
     pub id: Vec<u8>,
     /// ID of the parent span. Empty for a root span.
@@ -123,6 +125,7 @@ fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
                 time_ns: (span.start_time_unix_nano, span.end_time_unix_nano),
                 has_failed: span.status.is_some_and(|status| status.code() == SpanStatus::Error),
                 name: span.name,
+                trace_state: span.trace_state,
                 id: span.span_id,
                 parent_id: span.parent_span_id,
                 attributes: attributes(span.attributes),

@@ -1,7 +1,14 @@
 //! Tracing: a collector receives the spans of a request from every node that handled it.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
 use anyhow::{Result, ensure};
 use axum::Router;
+use axum::body::Bytes;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::IntoResponse;
 use axum::routing::post;
 use hearth::{App, Config};
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
@@ -12,7 +19,7 @@ use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use tracing_subscriber::layer::SubscriberExt;
 
 use crate::checkout::checkout;
-use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, start_cluster};
+use crate::fixture::{WAIT_TIMEOUT, leader_and_followers, read_log, start_cluster};
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 
@@ -44,7 +51,8 @@ async fn traces_write_from_follower_to_leader_disk() {
     let untraced = client.request("PUT /v1/kv/secret-key", &[], "0").await.unwrap();
     assert_eq!(untraced.header("traceresponse"), "");
     let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
-    let headers = [("traceparent", traceparent.as_str()), ("x-request-id", "r-1")];
+    let headers =
+        [("traceparent", traceparent.as_str()), ("tracestate", "ot=th:c"), ("x-request-id", "r-1")];
     let written = client.send("PUT /v1/kv/secret-key", &headers, "1").await;
     assert_eq!(written.status, 200, "{written}");
     assert!(
@@ -74,6 +82,8 @@ async fn traces_write_from_follower_to_leader_disk() {
     assert_eq!(request.parent_id, 0xb7ad_6b71_6920_3331_u64.to_be_bytes());
     assert_eq!(request.attributes["hearth.request_id"], "r-1");
     assert_eq!(request.attributes["http.response.status_code"], "200");
+    assert_eq!(request.attributes["url.scheme"], "http");
+    assert!(spans.iter().all(|span| span.trace_state == "ot=th:c"), "{spans:?}");
     assert_eq!(span("forward").attributes["hearth.leader"], name(leader));
     let leader_client = &cluster.node(leader).client;
     let (index, _) = leader_client.applied_index_and_hash().await.unwrap();
@@ -160,7 +170,7 @@ async fn traces_etcd_calls_with_the_standard_variables() {
     let flag = collector.trace_endpoint_flag();
     let variables = [
         ("OTEL_EXPORTER_OTLP_ENDPOINT", flag.split_once('=').unwrap().1),
-        ("OTEL_RESOURCE_ATTRIBUTES", "service.instance.id=custom"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.instance.id=a%2Cb"),
     ];
     let mut cluster = Cluster::prepare(Options { etcd_api: true, ..Options::new(1) }).unwrap();
     cluster.spawn_with(0, |command| _ = command.envs(variables)).unwrap();
@@ -171,7 +181,73 @@ async fn traces_etcd_calls_with_the_standard_variables() {
     let names = ["etcdserverpb.KV/Put", "propose"];
     let spans = wait_for_spans(&collector, TRACE_ID, &names).await.unwrap();
     let call = spans.iter().find(|span| span.name == names[0]).unwrap();
-    assert_eq!((&*call.node, &*call.attributes["http.response.status_code"]), ("custom", "200"));
+    assert_eq!(call.node, "a,b");
+    let attributes = ["rpc.system.name", "rpc.method", "rpc.response.status_code"];
+    assert_eq!(attributes.map(|name| &*call.attributes[name]), ["grpc", names[0], "OK"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_request_has_an_error_type() {
+    let collector = Collector::start().await.unwrap();
+    let mut cluster = start(3, &collector, "0").await;
+    let [leader, follower, survivor] = leader_and_followers(&mut cluster).await;
+    for node in [leader, follower] {
+        assert!(cluster.terminate(node).await.unwrap().success());
+    }
+    let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
+    let headers = [("traceparent", traceparent.as_str())];
+    let response = cluster.client(survivor).request("GET /v1/kv/a", &headers, "").await.unwrap();
+    let request = wait::until(WAIT_TIMEOUT, "the span of the request", async || {
+        let spans = collector.spans(Some(TRACE_ID));
+        spans.into_iter().find(|span| span.kind == SpanKind::Server).ok_or("no span")
+    });
+    let request = request.await.unwrap();
+    assert!(request.has_failed, "{request:?}");
+    assert_eq!(request.attributes["error.type"], response.status.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_for_a_throttling_collector_and_counts_the_spans_that_it_rejects() {
+    // Longer than the timeout of one request.
+    const RETRY_AFTER_S: u64 = 6;
+    let (sender, mut exports) = tokio::sync::mpsc::unbounded_channel();
+    let is_first = Arc::new(AtomicBool::new(true));
+    let export = move |headers: HeaderMap, body: Bytes| async move {
+        sender.send((Instant::now(), headers, body)).unwrap();
+        if is_first.swap(false, Ordering::Relaxed) {
+            let header = [("retry-after", RETRY_AFTER_S.to_string())];
+            return (StatusCode::TOO_MANY_REQUESTS, header).into_response();
+        }
+        // A `partial_success` whose `rejected_spans` is 1, and whose `error_message` is "quota".
+        b"\x0a\x09\x08\x01\x12\x05quota".into_response()
+    };
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let flag = format!("--trace-endpoint=http://{}", listener.local_addr().unwrap());
+    let collector = Router::new().route("/v1/traces", post(export));
+    tokio::spawn(axum::serve(listener, collector).into_future());
+    let options = Options::new(1).flags([flag, "--trace-percent=0".to_owned()]);
+    let mut cluster = Cluster::prepare(options).unwrap();
+    let compression = [("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip")];
+    cluster.spawn_with(0, |command| _ = command.envs(compression)).unwrap();
+    cluster.wait_ready().await.unwrap();
+    let client = cluster.client(0);
+    let traceparent = format!("00-{TRACE_ID}-b7ad6b7169203331-01");
+    client.send("GET /nothing", &[("traceparent", traceparent.as_str())], "").await;
+
+    let (throttled_at, headers, body) = exports.recv().await.unwrap();
+    assert_eq!(headers["content-encoding"], "gzip");
+    let retry = tokio::time::timeout(WAIT_TIMEOUT, exports.recv());
+    let (retried_at, _, retried_body) = retry.await.unwrap().unwrap();
+    assert_eq!(retried_body, body);
+    assert!(retried_at - throttled_at >= Duration::from_secs(RETRY_AFTER_S));
+    let counted = wait::until(WAIT_TIMEOUT, "the count of the rejected span", async || {
+        let metrics = client.metrics().await?;
+        let mut failed = metrics.lines().filter(|line| line.contains(r#"result="failed""#));
+        ensure!(failed.any(|it| it.starts_with("hearth_trace_spans_total") && !it.ends_with(" 0")));
+        ensure!(read_log(cluster.node(0)).contains("the collector rejected 1 spans"));
+        Ok(())
+    });
+    counted.await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -180,13 +256,16 @@ async fn flushes_spans_on_shutdown() {
     let mut cluster = start(1, &collector, "100").await;
     let client = cluster.client(0);
     assert_eq!(client.status("MADEUP /v1/kv/nothing").await, 405);
+    assert_eq!(client.status("GET /nothing").await, 404);
     let headers = [("x-request-id", "the-last")];
     let read = client.send("GET /v1/kv/nothing", &headers, "").await;
     assert_eq!(read.status, 404);
     assert!(cluster.terminate(0).await.unwrap().success());
     let spans = collector.spans(None);
     // Unknown methods share one span name, because clients could invent any number of them.
-    assert!(spans.iter().any(|span| span.name == "other /v1/kv/{*key}"), "{spans:?}");
+    let span = |name: &str| spans.iter().find(|span| span.name == name).expect(name);
+    assert_eq!(span("HTTP /v1/kv/{*key}").attributes["http.request.method"], "_OTHER");
+    assert!(!span("GET").attributes.contains_key("http.route"));
     assert!(!format!("{spans:?}").contains("MADEUP"), "{spans:?}");
     let last = spans
         .iter()

@@ -5,7 +5,7 @@
 
 use hearthdb_monitoring::traces::{self, Exporter, SHUTDOWN_TIMEOUT, SpanFilter, TraceContext};
 use opentelemetry::trace::{
-    SpanBuilder, SpanContext, TraceContextExt, TraceFlags, TraceState, Tracer, TracerProvider,
+    SpanBuilder, SpanContext, TraceContextExt, TraceFlags, Tracer, TracerProvider,
 };
 use opentelemetry::{Context, InstrumentationScope};
 use opentelemetry_sdk::trace::{Sampler, SdkTracer, SdkTracerProvider};
@@ -91,19 +91,21 @@ impl Exporter for NodeExporter {
             ids.is_sampled().then(|| TraceContext {
                 trace_id: u128::from_be_bytes(ids.trace_id().to_bytes()),
                 span_id: u64::from_be_bytes(ids.span_id().to_bytes()),
+                state: ids.trace_state().header(),
             })
         })
     }
 
     fn attach(&self, span: &Span, parent: Option<TraceContext>) -> bool {
         let mut context = Context::new().with_value(self.tracer.clone());
-        if let Some(TraceContext { trace_id, span_id }) = parent {
+        if let Some(TraceContext { trace_id, span_id, state }) = parent {
             context = context.with_remote_span_context(SpanContext::new(
                 trace_id.into(),
                 span_id.into(),
                 TraceFlags::SAMPLED,
                 true,
-                TraceState::default(),
+                // The specification discards an invalid state, and continues the trace.
+                state.parse().unwrap_or_default(),
             ));
         }
         span.set_parent(context).is_ok()

@@ -14,6 +14,8 @@ use opentelemetry_sdk::trace::{
 };
 use prometheus::{IntCounter, Registry};
 
+use crate::otlp::client::{CollectorClient, Loss};
+
 /// Maximum number of queued spans.
 const QUEUE_SPANS_MAX: usize = 8192;
 /// Maximum number of spans per request to the collector.
@@ -40,9 +42,11 @@ pub(super) struct SpanQueue {
 }
 
 impl SpanQueue {
+    /// Creates a queue for `exporter`, which sends its requests with `client`.
     pub(super) fn new(
         options: &TraceOptions,
         exporter: impl SpanExporter + 'static,
+        client: CollectorClient,
         registry: &Registry,
     ) -> prometheus::Result<Self> {
         let spans = counter_vec(
@@ -65,7 +69,7 @@ impl SpanQueue {
             .with_max_export_batch_size(BATCH_SPANS_MAX)
             .with_scheduled_delay(BATCH_INTERVAL)
             .build();
-        let counting = CountingExporter { exporter, stats: Arc::clone(&stats) };
+        let counting = CountingExporter { exporter, client, stats: Arc::clone(&stats) };
         Ok(Self { processor: BatchSpanProcessor::new(counting, batch_config), stats })
     }
 }
@@ -101,6 +105,7 @@ impl SpanProcessor for SpanQueue {
 #[derive(Debug)]
 struct CountingExporter<E> {
     exporter: E,
+    client: CollectorClient,
     stats: Arc<ExportStats>,
 }
 
@@ -110,19 +115,22 @@ impl<E: SpanExporter> SpanExporter for CountingExporter<E> {
         let result = self.exporter.export(batch).await;
         let ExportStats { queued, sent, failed, is_failing, endpoint, .. } = &*self.stats;
         queued.fetch_sub(spans, Ordering::Relaxed);
-        let has_failed = result.is_err();
-        let counter = if has_failed { failed } else { sent };
-        counter.inc_by(spans as u64);
+        let loss = self.client.take_loss().or_else(|| {
+            result.as_ref().err().map(|error| Loss { spans: u64::MAX, reason: error.to_string() })
+        });
+        let lost_spans = loss.as_ref().map_or(0, |loss| loss.spans.min(spans as u64));
+        failed.inc_by(lost_spans);
+        sent.inc_by(spans as u64 - lost_spans);
         // Log only when the status changes.
-        match (&result, is_failing.swap(has_failed, Ordering::Relaxed)) {
-            (Err(error), false) => {
+        match (&loss, is_failing.swap(loss.is_some(), Ordering::Relaxed)) {
+            (Some(loss), false) => {
                 tracing::warn!(
-                    %error,
+                    error = %loss.reason,
                     collector = endpoint,
                     "failed to export spans to the collector; traces are being dropped"
                 );
             }
-            (Ok(()), true) => tracing::info!(
+            (None, true) => tracing::info!(
                 collector = endpoint,
                 "exporting spans to the collector has recovered"
             ),
@@ -161,15 +169,16 @@ mod tests {
         }
     }
 
-    #[test]
-    fn unexported_spans_are_counted_and_do_not_block() {
+    #[tokio::test]
+    async fn unexported_spans_are_counted_and_do_not_block() {
         let options = TraceOptions {
             endpoint: "http://127.0.0.1:9/v1/traces".to_owned(),
             sample_percent: 100.0,
             node: "n1".to_owned(),
             version: "1.2.3",
         };
-        let queue = SpanQueue::new(&options, Unreachable, &Registry::new()).unwrap();
+        let queue = SpanQueue::new(&options, Unreachable, CollectorClient::new(), &Registry::new())
+            .unwrap();
         let stats = Arc::clone(&queue.stats);
         let provider = SdkTracerProvider::builder().with_span_processor(queue).build();
         let tracer = provider.tracer("test");

@@ -90,11 +90,10 @@ impl Exchange {
     fn begin(request: &mut Request) -> Option<(Arc<Self>, Option<Box<Span>>)> {
         let connection = Connection::take(request)?;
         connection.cancel_on_disconnect();
-        let (node, id) = (&connection.server.node, request_id(request.headers()));
-        let route = request.extensions().get().cloned();
-        let span = (node.tracer.as_ref()).and_then(|it| {
-            request_span::start(it, request, label(route.as_ref()), &id).map(Box::new)
-        });
+        let id = request_id(request.headers());
+        let route: Option<MatchedPath> = request.extensions().get().cloned();
+        let template = route.as_ref().map(MatchedPath::as_str);
+        let span = request_span::start(&connection, request, template, &id).map(Box::new);
         let (client, method) =
             (connection.client_address(request.headers()), request.method().clone());
         let (store, uri) = (connection.public_store(), request.uri().clone());

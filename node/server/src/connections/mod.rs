@@ -162,6 +162,10 @@ impl Server {
         self.extra_streams.is_some()
     }
 
+    pub fn uses_tls(&self) -> bool {
+        self.https.is_some()
+    }
+
     /// Returns the maximum time to receive the body of a request.
     fn body_timeout(&self) -> Duration {
         if self.service.serves_grpc { Duration::MAX } else { self.limits.body_timeout }

@@ -224,11 +224,6 @@ fn class_index(status: StatusCode) -> usize {
     }
 }
 
-/// Returns the low-cardinality label for `method`.
-pub fn method_label(method: &Method) -> &'static str {
-    METHODS[method_index(Some(method))]
-}
-
 fn method_index(method: Option<&Method>) -> usize {
     match method {
         Some(&Method::GET) => 0,

@@ -167,6 +167,7 @@ impl RpcServer {
             | RequestV1::Admin { .. }
             | RequestV1::Write { .. }
             | RequestV1::WriteTraced { .. }
+            | RequestV1::WriteTracedV2 { .. }
             | RequestV1::Join(_)
             | RequestV1::Policy { .. }
             | RequestV1::ClaimMember { .. }

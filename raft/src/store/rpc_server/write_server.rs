@@ -69,7 +69,10 @@ impl RpcServer {
                 let (command, request) = match codec::decode("request", &frame.body)? {
                     RequestV1::Write { command } => (command, None),
                     RequestV1::WriteTraced { command, trace_id, span_id } => {
-                        (command, Some(TraceContext { trace_id, span_id }))
+                        (command, Some(TraceContext { trace_id, span_id, state: String::new() }))
+                    }
+                    RequestV1::WriteTracedV2 { command, trace_id, span_id, state } => {
+                        (command, Some(TraceContext { trace_id, span_id, state: state.to_owned() }))
                     }
                     _ => {
                         return Err(invalid_data("unexpected request type on the forward channel"));

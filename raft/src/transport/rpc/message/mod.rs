@@ -152,6 +152,14 @@ pub(crate) enum RequestV1<'a> {
     },
     /// A [`RequestV1::Capacity`] for the newer report. Since protocol version 17.
     CapacityV2,
+    /// A [`RequestV1::WriteTraced`] with the trace's `tracestate`. Since protocol version 17.
+    WriteTracedV2 {
+        #[serde(with = "serde_bytes")]
+        command: &'a [u8],
+        trace_id: u128,
+        span_id: u64,
+        state: &'a str,
+    },
 }
 
 impl RequestV1<'_> {
@@ -190,7 +198,7 @@ impl RequestV1<'_> {
             | Self::Application
             | Self::Policy { .. }
             | Self::ClaimApplicationMember { .. } => PROTOCOL_VERSION_MIN,
-            Self::CapacityV2 => 17,
+            Self::CapacityV2 | Self::WriteTracedV2 { .. } => 17,
         }
     }
 }

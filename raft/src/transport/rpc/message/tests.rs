@@ -186,6 +186,10 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("application", RequestV1::Application),
         ("policy", RequestV1::Policy { known_digest: 258 }),
         ("write, traced", RequestV1::WriteTraced { command: b"c", trace_id: 258, span_id: 3 }),
+        (
+            "write, traced 2",
+            RequestV1::WriteTracedV2 { command: b"c", trace_id: 258, span_id: 3, state: "s" },
+        ),
     ];
     requests.extend(change_requests());
     requests
