@@ -3,11 +3,16 @@
 # There are two SLOs: 99.9 % of requests complete without a server error, and 99 % of data requests
 # complete within 102.4 ms (a histogram bucket boundary). Health checks and long-lived streams are
 # excluded. Both cover the HTTP API and the etcd API, whose routes are gRPC method names.
+#
+# A rate outlives its node by its range, unless `and` requires the series to exist. The SLOs omit that,
+# because the errors of a node that has crashed still count.
 groups:
   - name: hearth-requests
     rules:
       - record: route:hearth_http_requests:rate1m
-        expr: sum by (job, route, status) (rate(hearth_http_requests_total[1m]))
+        expr: |
+          sum by (job, route, status) (
+            rate(hearth_http_requests_total[1m]) and hearth_http_requests_total)
 
       - record: job:hearth_http_errors:ratio_rate5m
         expr: |
@@ -68,4 +73,5 @@ groups:
       - record: node:hearth_raft_fsync_seconds:p99_5m
         expr: |
           histogram_quantile(0.99,
-            sum by (job, node, le) (rate(hearth_raft_fsync_duration_seconds_bucket[5m])))
+            sum by (job, node, le) (rate(hearth_raft_fsync_duration_seconds_bucket[5m])
+              and hearth_raft_fsync_duration_seconds_bucket))

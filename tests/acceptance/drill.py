@@ -133,6 +133,23 @@ class Drill:
             pathlib.Path(directory, f"{event}.png").write_bytes(image)
         self.sandbox.passed(f"{event}: {', '.join(sorted(fired)) or 'no alert'}")
 
+    def expect_no_values(self, *nodes):
+        """Checks that the dashboards show nothing of these dead nodes, and nothing at all of three."""
+        def are_gone():
+            shown = {
+                location
+                for node in nodes
+                for location, labels in MONITORING["shown_series"](
+                    self.prometheus.url.rstrip("/"), "hearth", node
+                )
+                if len(nodes) == 3 or location.startswith("node.json") or node in labels.values()
+            }
+            ensure_equal("the panels with a value", set(), shown)
+            return True
+
+        wait_until(f"the dashboards to drop {nodes}", are_gone)
+        self.sandbox.passed(f"no panel has a value from {', '.join(nodes)}")
+
     def transfer(self, node):
         self.edge.call("POST", "/v1/cluster/leader", {"to": node})
 
@@ -164,6 +181,7 @@ def run_events(sandbox):
     shell("docker compose kill n1")
     drill.write()
     drill.expect("The leader, n1, is killed")
+    drill.expect_no_values("n1")
 
     # A surviving leader is the harder case, because it still claims its role.
     shell(f"docker compose kill {'n3' if drill.leader() == 'n2' else 'n2'}")
@@ -175,6 +193,7 @@ def run_events(sandbox):
     for command in "stop prometheus", "stop", "start edge prometheus alertmanager":
         shell(f"docker compose {command}")
     drill.expect("All nodes are stopped")
+    drill.expect_no_values("n1", "n2", "n3")
     follow("Start stopped nodes")
     drill.await_recovery()
 
