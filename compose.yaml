@@ -282,12 +282,12 @@ services:
   # host, so no port is published.
   collector:
     <<: *service
-    image: grafana/alloy:v1.22.0
+    image: grafana/alloy:v1.23.0
     # Alloy runs as root and needs this to enter /var/lib/alloy, which only another user can access.
     cap_add: [DAC_OVERRIDE]
     profiles: [logs]
     command: [run, --storage.path=/var/lib/alloy/data, '--server.http.listen-addr=127.0.0.1:12345',
-      /etc/alloy/config.alloy]
+      --disable-reporting, /etc/alloy/config.alloy]
     environment:
       COMPOSE_PROJECT: ${COMPOSE_PROJECT_NAME:-hearth}
     mem_limit: 512m

@@ -17,6 +17,11 @@ common:
       chunks_directory: /loki/chunks
       rules_directory: /loki/rules
 
+ingester:
+  wal:
+    # By default, Loki refuses every line once the disk is 90 % full, however much space that leaves.
+    disk_full_threshold: 0
+
 schema_config:
   configs:
     - from: 2024-04-01

@@ -19,6 +19,8 @@ spec:
       relabelings:
         - {targetLabel: job, replacement: hearth/{{ .Release.Namespace }}/{{ include "hearth.name" . }}}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
+        # The Operator sets this to the port's name, which would rename the metrics' own label.
+        - {action: labeldrop, regex: endpoint}
 {{- end }}
 {{- if .Values.monitoring.rules }}
 ---
