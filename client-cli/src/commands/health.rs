@@ -17,6 +17,7 @@ use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::escape_control_chars;
+use crate::support::warning::Warning;
 
 /// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
 /// clusters.
@@ -27,9 +28,11 @@ use crate::support::text::escape_control_chars;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With the default endpoints, those without a node are left out, and the \
     members that the cluster reports as unhealthy are listed by name instead.\n\
+    With the read role, further lines name paused queues, queues whose due jobs have no worker, and \
+    other members whose application is not ready. They do not change the exit code.\n\
     With -o json: \
-    [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}]}]. \
-    took_ms is omitted if there was no response.")]
+    [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}],\
+    \"warnings\"}]. took_ms is omitted if there was no response, and warnings if there are none.")]
 pub struct Health {
     /// Pass every node that is ready, even if its history is damaged. For supervisors
     #[arg(long)]
@@ -40,6 +43,8 @@ pub struct Health {
 const REACHABILITY_CHECK: &str = "reachable";
 /// Name of the check that a node with a damaged history fails, although it is ready.
 const HISTORY_CHECK: &str = "history";
+/// How long to wait for the cluster status of an endpoint that is not ready.
+const UNREADY_STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The probe result for one endpoint.
 #[derive(Serialize)]
@@ -52,6 +57,8 @@ struct EndpointHealth {
     #[serde(skip_serializing_if = "Option::is_none")]
     took_ms: Option<f64>,
     failing: Vec<FailedCheck>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<Warning>,
 }
 
 #[derive(Serialize)]
@@ -71,7 +78,12 @@ impl Health {
         let is_guess = connection.has_default_endpoints()?;
         let client = &connection.client(output)?;
         let mut results = probe_all(client, Duration::MAX).await;
-        check_etcd_api(client, &mut results).await;
+        // A supervisor asks one node often, usually without credentials, and reads no warning.
+        if !self.ready || results.iter().filter(|it| it.healthy).count() > 1 {
+            let statuses = fetch_statuses(client, &results).await;
+            add_warnings(&statuses, &mut results);
+            check_etcd_api(&statuses, &mut results);
+        }
         if is_guess {
             replace_guesses(client, &mut results).await;
         }
@@ -84,6 +96,14 @@ impl Health {
         } else {
             for line in &results {
                 output.line(&line.format_line(output))?;
+            }
+            // The endpoints of one cluster report the same.
+            let mut printed = Vec::new();
+            for warning in results.iter().flat_map(|line| &line.warnings) {
+                if !printed.contains(&warning) {
+                    warning.print(output)?;
+                    printed.push(warning);
+                }
             }
         }
         check_cluster_ids(&results)?;
@@ -119,22 +139,47 @@ async fn replace_guesses(client: &Client, results: &mut Vec<EndpointHealth>) {
             cluster_id: None,
             took_ms: None,
             failing,
+            warnings: Vec::new(),
         });
     }
 }
 
-/// Marks the ready endpoints that lack the etcd API, if any other serves it. Unlike the probe, this
-/// needs the read role, so an endpoint that does not tell is skipped.
-async fn check_etcd_api(client: &Client, results: &mut [EndpointHealth]) {
-    let (call, has_others) = (
-        &Call::get(RequestKind::Read, "/v1/cluster"),
-        results.iter().filter(|it| it.healthy).count() > 1,
-    );
-    let serves = client.endpoints().zip(&*results).map(async |(endpoint, result)| {
-        let request = (has_others && result.healthy).then(|| client.send_to(endpoint, call))?;
-        Some(request.await.ok()?.json::<ClusterStatus>().ok()?.etcd_url.is_some())
+/// Returns the cluster status of each endpoint. Unlike the probe, this needs the read role, so it is
+/// `None` for an endpoint that does not tell.
+async fn fetch_statuses(client: &Client, results: &[EndpointHealth]) -> Vec<Option<ClusterStatus>> {
+    let call = &Call::get(RequestKind::Read, "/v1/cluster");
+    let statuses = client.endpoints().zip(results).map(async |(endpoint, result)| {
+        let timeout = match result {
+            EndpointHealth { healthy: true, .. } => Duration::MAX,
+            EndpointHealth { cluster_id: Some(_), .. } => UNREADY_STATUS_TIMEOUT,
+            // The request would wait for the store to open.
+            EndpointHealth { .. } => return None,
+        };
+        let response = tokio::time::timeout(timeout, client.send_to(endpoint, call)).await.ok()?;
+        response.ok()?.json::<ClusterStatus>().ok()
     });
-    let serves = join_all(serves).await;
+    join_all(statuses).await
+}
+
+/// Adds the warnings about queues, and about the members that have no failed probe of their own.
+fn add_warnings(statuses: &[Option<ClusterStatus>], results: &mut [EndpointHealth]) {
+    let failed = statuses.iter().zip(&*results).filter(|(_, result)| !result.healthy);
+    let failed = Vec::from_iter(failed.filter_map(|(status, _)| Some(&status.as_ref()?.node)));
+    for (result, status) in results.iter_mut().zip(statuses) {
+        // A removed node's information is stale.
+        let Some(cluster) = status.as_ref().filter(|it| it.removed.is_none()) else { continue };
+        let others = cluster.members.iter().filter(|member| !failed.contains(&&member.name));
+        result.warnings.extend(others.filter_map(Warning::of_member));
+        result.warnings.extend(Warning::of_queues(cluster));
+    }
+}
+
+/// Marks the ready endpoints that lack the etcd API, if any other serves it.
+fn check_etcd_api(statuses: &[Option<ClusterStatus>], results: &mut [EndpointHealth]) {
+    let serves = statuses.iter().zip(&*results).map(|(status, result)| {
+        status.as_ref().filter(|_| result.healthy).map(|status| status.etcd_url.is_some())
+    });
+    let serves = Vec::from_iter(serves);
     for (result, own) in results.iter_mut().zip(&serves) {
         if *own == Some(false) && serves.contains(&Some(true)) {
             let reason = "other members serve the etcd API. Set etcd.listen on this one".to_owned();
@@ -206,6 +251,7 @@ impl EndpointHealth {
                         reason: reason.to_owned(),
                     })
                     .collect(),
+                warnings: Vec::new(),
             },
             Err(error) => {
                 let (name, reason) = match error {
@@ -217,7 +263,14 @@ impl EndpointHealth {
                     other => ("ready", other.to_string()),
                 };
                 let failing = vec![FailedCheck { name: name.to_owned(), reason }];
-                Self { endpoint, healthy: false, cluster_id: None, took_ms: None, failing }
+                Self {
+                    endpoint,
+                    healthy: false,
+                    cluster_id: None,
+                    took_ms: None,
+                    failing,
+                    warnings: Vec::new(),
+                }
             }
         }
     }

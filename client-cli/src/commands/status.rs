@@ -13,6 +13,7 @@ use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::{escape_control_chars, format_size, format_time_ms, shell_quote};
+use crate::support::warning::Warning;
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,7 +37,9 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
         Exits with code 1 if there is no quorum, a member is quarantined or has lost values or a \
-        damaged history, the node was removed, or the endpoints belong to different clusters.\n\
+        damaged history, the node was removed, or the endpoints belong to different clusters. An \
+        application that is not ready, a paused queue and a queue without a worker are reported, but \
+        do not change the exit code.\n\
         With -o json: the response of GET /v1/cluster.")]
 pub struct Status {
     /// Show all available columns
@@ -82,6 +85,9 @@ impl Status {
                     "{name} is unreachable at {peer}: {cause}"
                 )))?;
             }
+        }
+        for warning in cluster.members.iter().filter_map(Warning::of_member) {
+            warning.print(output)?;
         }
         for member in cluster.members.iter().filter(|it| is_quarantined(it)) {
             let name = escape_control_chars(&member.name);
@@ -269,11 +275,6 @@ fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(),
     output.line("")?;
     let header = ["BACKFILL", "TABLE", "NODE", "STATE", "FAILED", "CHANGED", "LEFT ALONE"];
     output.table(header, scans.iter().map(row).collect())?;
-    let failed = scans.iter().filter(|scan| scan.state == TableScanState::Failed);
-    for node in BTreeSet::from_iter(failed.map(|scan| escape_control_chars(&scan.node))) {
-        let heading = output.paint(Colour::Yellow, &format!("{node} IS NOT READY: "));
-        output.line(&(heading + "its release fails on these rows. Correct them, or roll back"))?;
-    }
     // Every node fails on the same rows.
     let mut printed = BTreeSet::new();
     for scan in scans {
@@ -331,7 +332,9 @@ fn print_jobs(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Fa
     }
     if !cluster.queues.is_empty() {
         output.line("")?;
-        super::queue::list::print_table(&cluster.queues, output)?;
+        super::queue::list::print_table(cluster, output)?;
+    } else {
+        Warning::of_queues(cluster).iter().try_for_each(|warning| warning.print(output))?;
     }
     if !cluster.schedules.is_empty() {
         output.line("")?;

@@ -388,7 +388,8 @@ async fn status_matches_transcript() {
 async fn health_prints_each_endpoint_and_fails_if_any_is_unhealthy() {
     let ready = || text_reply(200, "text/plain", "[+]storage ok\n[+]leader ok\n");
     let failing = || text_reply(503, "text/plain", "[-]leader failed: none for 2 s\n");
-    let good = MockServer::start(vec![ready(); 3]).await.endpoint;
+    // Each run also requests the status of the cluster.
+    let good = MockServer::start(vec![ready(); 6]).await.endpoint;
     let bad = MockServer::start(vec![failing(); 2]).await.endpoint;
     let down = closed_endpoint().await;
     let line = format!("health --endpoints {good},{bad},{down}");

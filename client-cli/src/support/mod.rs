@@ -16,3 +16,4 @@ pub(crate) mod program;
 pub(crate) mod scratch;
 pub mod supervisor;
 pub(crate) mod text;
+pub(crate) mod warning;

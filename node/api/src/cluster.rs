@@ -80,6 +80,9 @@ pub struct ClusterStatus {
     /// the first 64 that have jobs. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub queues: Vec<QueueStatus>,
+    /// True if all queues are paused, including future ones, as after a restore. Otherwise absent.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub queues_paused: bool,
     /// The application's schedules, as of up to a second ago. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub schedules: Vec<ScheduleStatus>,
@@ -249,6 +252,10 @@ pub struct Member {
     /// Version of that application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub application_version: Option<String>,
+    /// The reason why the member does not serve that application. Absent if it does, or did not
+    /// respond. Only an administrator gets the error of a failed setup, or the name of a table.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unready_reason: Option<String>,
     /// The prefixes of the tables that it declares, of those that the principal may read. Absent if the
     /// member did not respond, has not started its application, or runs release 0.6.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]

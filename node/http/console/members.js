@@ -5,8 +5,9 @@
 
 import { renderChart } from './chart.js';
 import { createTable, el, span, update } from './dom.js';
-import { formatAge, formatBytes, formatCount, formatNumber, formatTime } from './format.js';
+import { escapeInvisible, formatAge, formatBytes, formatCount, formatNumber, formatTime } from './format.js';
 import { renderDataStats, renderWarnings, stat } from './overview.js';
+import { link } from './page.js';
 import { samples } from './samples.js';
 
 const HEADINGS = [
@@ -35,13 +36,14 @@ export function findLeader(cluster) {
   return cluster.members.find(member => claims(member) && member.term === latestTerm);
 }
 
-function listFaults(member) {
+function listFaults(member, { stale_release_nodes: stale = [] }) {
   const { name, awaited, state, disk_low: isDiskLow, lost_values: lost } = member;
   const faults = [
     !awaited && STATE_FAULTS[state],
     isDiskLow && 'is low on disk space',
     lost && `has ${formatCount(lost, 'lost value')}`,
     member.damaged_history_revision && 'has a damaged history',
+    member.unready_reason ? 'is not ready' : stale.includes(name) && 'runs a stale release',
   ];
   return faults.filter(Boolean).map(fault => `${name} ${fault}`);
 }
@@ -60,18 +62,31 @@ function assess(cluster) {
         'consistency=local, which may be stale, and the compute endpoints.',
     ];
   }
-  const faults = formatList(members.flatMap(listFaults));
+  const faults = formatList(members.flatMap(member => listFaults(member, cluster)));
   if (!findLeader(cluster)) {
     const details = `Writes and linearizable reads wait for an election. ${faults && `${faults}.`}`;
     return ['bad', 'The cluster has no leader.', details];
   }
   if (!faults) return ['good', 'The cluster is healthy.'];
+  if (members.every(member => member.unready_reason || member.state === 'unreachable'))
+    return ['bad', 'No member serves the application.', `The store is available, but ${faults}.`];
   // A write needs a quorum of voters that are reachable and have space.
   const details =
     reachable - voters.filter(member => member.disk_low).length < quorum &&
     'Writes are rejected if they add data, because too few voters have space. Reads and deletes ' +
       'still work.';
   return ['warn', `The cluster is available, but ${faults}.`, details];
+}
+
+/** Returns a notice for each reason why an application is not ready, with the members that give it. */
+function renderUnready({ members }) {
+  const groups = Map.groupBy(members.filter(it => it.unready_reason), it => it.unready_reason);
+  return [...groups].map(([reason, group]) => {
+    const names = group.map(member => member.name);
+    const heading = `${formatList(names)} ${names.length === 1 ? 'is' : 'are'} not ready:`;
+    const log = el('a', { href: link('logs', { node: names[0] }) }, 'Show the log');
+    return el('p', { className: 'notice warn' }, el('b', {}, heading), ` ${escapeInvisible(reason)}. `, log);
+  });
 }
 
 function renderStats(cluster) {
@@ -114,7 +129,10 @@ function memberRow(member, leader) {
     formatNumber(member.lag),
     formatNumber(member.keys),
     span(member.disk_low ? 'warn' : '', formatBytes(member.disk_free_bytes)),
-    [member.application, member.application_version].filter(Boolean).join(' '),
+    [
+      [member.application, member.application_version].filter(Boolean).join(' '),
+      member.unready_reason && span('bad', ' (not ready)'),
+    ],
     member.version,
     member.http,
   ];
@@ -166,7 +184,7 @@ export function membersView() {
       return showUnknown(`${node} responded, but was removed, so its information is stale.`);
     showVerdict(...assess(cluster));
     showSince(cluster);
-    update(warnings, renderWarnings(cluster));
+    update(warnings, renderUnready(cluster), renderWarnings(cluster));
     update(stats, renderStats(cluster));
     table.show(members.map(member => memberRow(member, findLeader(cluster))));
     if (!stats.parentNode) content.replaceChildren(...known);

@@ -3,7 +3,7 @@
 import { el, span } from './dom.js';
 import { formatAge, formatBytes, formatCount, formatDuration, formatName, formatTime } from './format.js';
 import { link } from './page.js';
-import { describeScheduleProblem } from './queues.js';
+import { describeScheduleProblem, renderIdleQueues } from './queues.js';
 
 /** The share of a quota from which it is shown as a warning. */
 const QUOTA_WARNING = 0.8;
@@ -53,13 +53,17 @@ export function renderWarnings(cluster) {
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
   const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
   const builds = indexes.filter(index => index.state === 'failed').length;
+  const searches = (cluster.search_indexes ?? []).filter(index => index.state === 'failed');
   return [
+    ...renderIdleQueues(cluster),
     isBackupMissing(backup) &&
       warn('The cluster has no recent backup. Replication does not undo a mistake.', ...guide),
     backup?.failing &&
       warn(`The last backup failed or was skipped on ${backup.failing.join(', ')}.`, 'Show the log',
         link('logs', { text: 'backup' })),
     builds > 0 && warn(`${formatCount(builds, 'index build')} failed.`, 'Show indexes', '#indexes'),
+    ...searches.map(({ name, node }) =>
+      warn(`The search index ${formatName(name)} has failed on ${node}.`, 'Show the log', link('logs', { node }))),
     scans.some(scan => scan.rows_failed > 0) &&
       warn('Some rows fail a backfill, or the check of a new release.', 'Show them', '#backfills'),
     cluster.stale_release_nodes &&

@@ -24,6 +24,9 @@ export function setOtherNodes(nodes) {
 
 function showErrors() {
   const error = [...errors.values()].at(-1);
+  // Old values fade, because removing them could lose an edit. Denied or missing data has none.
+  const isStale = [...errors.values()].some(({ status }) => ![403, 404].includes(status));
+  document.body.classList.toggle('stale', isStale);
   if (!error) return update(banner);
   if (error.status === 401) return update(banner, `Log in to continue: ${error.message}`);
   if (error.status >= 400 && error.status < 429) return update(banner, error.message);

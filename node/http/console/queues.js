@@ -50,6 +50,24 @@ function renderInterrupted({ name, interrupted, interrupted_reason: reason }) {
     `To release ${pronoun}, at the risk of crashing another voter, run `, el('code', {}, command));
 }
 
+/** Names the paused queues, and those whose due jobs have no worker, like `hearth status`. */
+export function renderIdleQueues({ queues = [], queues_paused: areAllPaused }) {
+  const notice = (...parts) => el('p', { className: 'notice warn' }, ...parts);
+  const resume = which => el('code', {}, `hearth queue resume ${which}`);
+  const names = queues.map(({ name }) => formatName(name)).join(', ');
+  const paused = areAllPaused
+    ? [notice(`All queues are paused${names && `: ${names}`}. To resume them, run `, resume('--all'))]
+    : queues.filter(queue => queue.paused).map(({ name }) =>
+        notice(`The queue ${formatName(name)} is paused. To resume it, run `, resume(quoteForShell(name))));
+  const unserved = queues.filter(it => !it.node && (it.overdue_ms > 0 || it.running > 0 || it.interrupted > 0));
+  const runbook = link('runbook', { page: 'alerts', section: 'hearthjobnotrunning' });
+  return [
+    ...paused,
+    ...unserved.map(({ name }) =>
+      notice(`The queue ${formatName(name)} has due jobs, but no worker. `, el('a', { href: runbook }, 'What to do'))),
+  ];
+}
+
 /** Returns a phrase that completes "The schedule is", or null if the schedule is on time. */
 export function describeScheduleProblem({ overdue_ms: overdueMs, ahead_ms: aheadMs }) {
   if (aheadMs >= SCHEDULE_WARNING_MS)
@@ -138,6 +156,7 @@ export function queuesView(signal) {
   const [interrupted, jobs] = [el('div', { className: 'interrupted' }), el('div')];
   const schedules = createTable('Schedules', ['Schedule', 'Definition', 'Last slot', 'Next slot', 'State']);
   const schedulesSection = el('div', { hidden: true }, el('h2', {}, 'Schedules'), schedules.element);
+  const idle = el('div', { className: 'idle' });
   let queues, selected, controller;
 
   function select(queue, after) {
@@ -149,7 +168,7 @@ export function queuesView(signal) {
 
   const render = () => queues && table.show(queues.map(queue => queueRow(queue, selected)));
   return {
-    element: el('div', {}, el('h2', {}, 'Queues'), table.element, interrupted, schedulesSection, jobs),
+    element: el('div', {}, el('h2', {}, 'Queues'), table.element, idle, interrupted, schedulesSection, jobs),
     navigate(parameters) {
       select(parameters.get('queue'), parameters.get('after'));
       render();
@@ -158,6 +177,7 @@ export function queuesView(signal) {
       queues = cluster.queues ?? [];
       if (!selected) select(null, null);
       render();
+      update(idle, renderIdleQueues(cluster));
       update(interrupted, queues.filter(queue => queue.interrupted > 0).map(renderInterrupted));
       schedulesSection.hidden = !cluster.schedules?.length;
       schedules.show((cluster.schedules ?? []).map(scheduleRow));

@@ -32,7 +32,7 @@ def check(sandbox, browser):
     page = browser.open(f"{node.url}livez")
     page.call("Page.addScriptToEvaluateOnNewDocument", source=FAKES)
     page.load(node.url)
-    for step in verdicts, overview, runbook, logs, follow, log_lines, log_errors, failures:
+    for step in verdicts, overview, idle_queues, runbook, logs, follow, log_lines, log_errors, failures:
         step(cluster, node, page)
         ensure(not page.errors, f"{step.__name__}: {page.errors}")
         page.run("() => { fakes = {} }")
@@ -62,6 +62,7 @@ def verdicts(cluster, node, page):
     status = node.call("GET", "/v1/cluster")
     member = status["members"][0] | {"state": "follower", "role": "voter", "term": 5, "lag": 0}
     low, down = {"disk_low": True}, {"state": "unreachable", "term": None, "http": None}
+    off = {"unready_reason": "the setup failed: <b>no</b> mail"}
     but = "The cluster is available, but"
     for changes, colour, text in [
         ([{}, down, low], "warn", f"{but} n1 is unreachable and n2 is low on disk space. Writes"),
@@ -70,6 +71,7 @@ def verdicts(cluster, node, page):
         ([{}, {"state": "quarantined"}, {}], "warn", f"{but} n1 is quarantined."),
         ([{"lost_values": 2}, {}, {}], "warn", f"{but} n0 has 2 lost values."),
         ([{"damaged_history_revision": 7}, {}, {}], "warn", f"{but} n0 has a damaged history."),
+        ([{}, off, {}], "warn", f"{but} n1 is not ready."),
         ([down, {}, {}], "bad", "The cluster has no leader."),
         ([{}, down, down], "bad", "The quorum is lost: 1 of 3 voters is reachable, and 2 are"),
         ([{}, {"term": 6}, {"term": 6}], "bad", "The cluster has no leader."),
@@ -80,6 +82,12 @@ def verdicts(cluster, node, page):
         soon(page, text, f".verdict.{colour}")
         leader = ("No leader", "") if colour == "bad" else ("Leader: n0", "leader")
         ensure_equal("the leader", leader, (page.text("#leader"), page.text(".members .good")))
+    members = [each | off for each in status["members"]]
+    fake(page, "/v1/cluster", json.dumps(status | {"members": members}))
+    soon(page, "No member serves the application.", ".verdict.bad")
+    page.shows("are not ready: the setup failed: <b>no</b> mail.", "main")
+    fake(page, "/v1/cluster", json.dumps(status | {"stale_release_nodes": ["n2"]}))
+    soon(page, f"{but} n2 runs a stale release.", ".verdict.warn")
     for body, code, text in [
         (json.dumps(status | {"removed": "by an operator"}), 200, "its information is stale"),
         ("no backend is up", 503, "no backend is up"),
@@ -114,6 +122,30 @@ def overview(cluster, node, page):
         soon(page, text, "main")
         ensure_equal(f"a warning for {backup}", is_missing, "no recent backup" in page.text())
     page.shows("90%", ".stats .warn")
+
+
+def idle_queues(cluster, node, page):
+    """paused queues and due jobs without a worker are named, and values that are not current fade"""
+    job = f"hearth/queues/mail/waiting/{1000:020}/01a2d383-626c-7d41-9b2c-5d8e3f70a410"
+    page.run("() => { fakes = {} }")
+    for key, text in [
+        (job, "The queue mail has due jobs, but no worker."),
+        ("hearth/queues/mail/paused", "To resume it, run hearth queue resume mail"),
+        ("hearth/queues/paused", "paused: mail. To resume them, run hearth queue resume --all"),
+    ]:
+        node.put(key, "{}")
+        for view in "Queues", "Members":
+            page.click(view)
+            soon(page, text, "main")
+    node.request("DELETE", "/v1/kv?prefix=hearth/queues/")
+    page.click("Queues")
+    is_faded = "() => refresh() ?? getComputedStyle(document.querySelector('main table')).opacity < 1"
+    fake(page, "/v1/cluster", "", 503)
+    page.wait(is_faded)
+    page.run("() => { fakes = {} }")
+    page.wait(f"() => !({is_faded})()")
+    page.click("Members")
+    soon(page, "The cluster is healthy.", ".verdict")
 
 
 def runbook(cluster, node, page):

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use hearth_client::client::Client;
-use hearth_client::cluster::QueueStatus;
+use hearth_client::cluster::{ClusterStatus, QueueStatus};
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{escape_control_chars, format_ttl};
+use crate::support::warning::Warning;
 
 /// Lists the queues that have a worker or jobs.
 #[derive(Debug, clap::Args)]
@@ -23,15 +24,16 @@ pub struct List {}
 impl List {
     /// Fetches and prints the queues.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let queues = client.cluster().await?.queues;
+        let cluster = client.cluster().await?;
         match output.format {
-            Format::Json => queues.iter().try_for_each(|queue| output.json(queue)),
-            Format::Table => print_table(&queues, output),
+            Format::Json => cluster.queues.iter().try_for_each(|queue| output.json(queue)),
+            Format::Table => print_table(&cluster, output),
         }
     }
 }
 
-pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Result<(), Failure> {
+pub(crate) fn print_table(cluster: &ClusterStatus, output: &mut Output<'_>) -> Result<(), Failure> {
+    let queues = &cluster.queues;
     let header = [
         "QUEUE",
         "NODE",
@@ -53,10 +55,7 @@ pub(crate) fn print_table(queues: &[QueueStatus], output: &mut Output<'_>) -> Re
             )))?;
         }
     }
-    if queues.iter().any(|queue| queue.node.is_none()) {
-        output.line("a worker needs a running node that declares it, and does not have no_jobs")?;
-    }
-    Ok(())
+    Warning::of_queues(cluster).iter().try_for_each(|warning| warning.print(output))
 }
 
 fn row(queue: &QueueStatus) -> [String; 9] {

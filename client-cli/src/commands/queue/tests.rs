@@ -1,7 +1,7 @@
 //! Golden requests and output of the queue commands.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use hearth_client::mock_server::{Reply, cluster_reply, json, rejection, response};
+use hearth_client::mock_server::{Reply, cluster_reply, json, rejection, response, text_reply};
 use hearthdb_store::Id;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ const ROW: &str = "{\"attempts\":20,\"error\":\"no\\u001b[2J route\",\"failed_at
 fn status() -> Reply {
     cluster_reply(json!({
         "quorum": 1,
-        "members": [{"name": "n1"}],
+        "members": [{"name": "n1", "unready_reason": "the setup failed: no \u{1b}[2J mail"}],
         "singletons": [{"name": "shop/clean", "node": "n1"}, {"name": "shop/\u{1b}", "node": null}],
         "stale_release_nodes": ["n1"],
         "table_scans": [
@@ -93,6 +93,48 @@ async fn output_matches_transcript() {
         ("queue delete mail --all --yes -o json", vec![one(), one(), rejection(403, "forbidden")]),
     ];
     Transcript::check("queue/transcript.txt", cases).await;
+}
+
+#[tokio::test]
+async fn status_and_health_name_idle_queues_and_succeed() {
+    let queue = |name: &str, node: Option<&str>, overdue_ms: u64| {
+        json!({"name": name, "node": node, "paused": true, "waiting": 1, "running": 0, "failed": 0,
+            "overdue_ms": overdue_ms})
+    };
+    let queues = [queue("mail", Some("n1"), 9), queue("due", None, 9), queue("later", None, 0)];
+    let restored = || {
+        let members =
+            json!([{"name": "n1"}, {"name": "n2", "unready_reason": "building an index"}]);
+        cluster_reply(
+            json!({"quorum": 2, "members": members, "queues": queues, "queues_paused": true}),
+        )
+    };
+    let ready = || text_reply(200, "text/plain", "[+]leader ok\nok\n");
+    let expected = [
+        "n2 IS NOT READY: building an index",
+        "ALL QUEUES ARE PAUSED: no job of mail, due, later starts. To resume them, run `hearth queue resume --all`",
+        "QUEUE due HAS NO WORKER: ",
+    ];
+    for (line, replies) in [
+        ("status", vec![restored()]),
+        ("health", vec![ready(), restored()]),
+        ("health -o json", vec![ready(), restored()]),
+    ] {
+        let run = run(line, replies).await;
+        assert!(expected.iter().all(|text| run.stdout.contains(text)), "{line}: {}", run.stdout);
+        assert!(
+            !run.stdout.contains("QUEUE later") && run.result.is_ok(),
+            "{line}: {}",
+            run.stdout
+        );
+    }
+
+    let empty =
+        cluster_reply(json!({"quorum": 1, "members": [{"name": "n1"}], "queues_paused": true}));
+    assert!(run("status", vec![empty]).await.stdout.contains("`hearth queue resume --all`"));
+    run("health", vec![ready(), rejection(401, "unauthorized")]).await.result.unwrap();
+    let supervisor = run("health --ready", vec![ready(), restored()]).await;
+    assert_eq!(supervisor.server.request_lines().len(), 1);
 }
 
 #[tokio::test]

@@ -9,10 +9,11 @@ use hearthdb_raft::RaftStore;
 use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::ApplicationState;
+use hearthdb_server::status::unready::{self, Unready};
 use serde::{Deserialize, Serialize};
 
 /// The topic of the query that [`local_report`] responds to.
-pub(crate) const TOPIC: &str = "application_health";
+pub(crate) const TOPIC: &str = unready::TOPIC;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A member's response to the query [`TOPIC`].
@@ -23,6 +24,8 @@ pub(crate) struct HealthReport {
     pub(super) started_after_crash: bool,
     pub(super) is_blocked: bool,
     pub(super) is_set_up: bool,
+    /// Only the status of the cluster reads this.
+    pub(super) unready: Option<Unready>,
     /// Whether it is not stopping. Release 0.6.0 does not report that.
     pub(super) is_running: bool,
     /// Whether it knows itself as a learner, and so claims precedence. Release 0.6.0 does not.
@@ -65,6 +68,7 @@ pub(crate) fn local_report(node: &NodeState, raft: &RaftStore) -> HealthReport {
         started_after_crash: raft.started_after_crash(),
         is_blocked: node.hosted.health.state() == ApplicationState::Blocked,
         is_set_up: health::setup_check(node).is_none(),
+        unready: health::unready_application(node),
         is_running: !node.is_stopping(),
         is_learner: is_learner(raft),
         started_ms: node.hosted.jobs.started_ms.get().copied(),

@@ -14,7 +14,6 @@ use hearthdb_server::connections::{Server, Service, bind};
 use hearthdb_server::limits::RequestLimits;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::security::Security;
-use hearthdb_server::status::application_health::ApplicationState;
 use hearthdb_store::Store;
 use tokio::net::TcpSocket;
 use tokio::sync::watch;
@@ -163,7 +162,7 @@ impl Application {
                 "{error}. This node keeps voting, and serves Hearth's API on {http}, but is not ready. \
                  Correct the cause, and restart it"
             );
-            state.hosted.health.set_state(ApplicationState::SetupFailed);
+            state.hosted.health.fail_setup(&error.to_string());
         }
     }
 

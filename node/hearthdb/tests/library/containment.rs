@@ -13,7 +13,10 @@ use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use crate::backends::write;
-use crate::{api, client, empty_app, logs, serving, start, wait_until, within_timeout};
+use crate::roles::{TOKENS, token};
+use crate::{
+    api, client, empty_app, logs, serving, start, unready_reason, wait_until, within_timeout,
+};
 
 const LIMIT: Key<u32> = Key::new("limit");
 const COMMITS: Key<i64> = Key::new("commits");
@@ -80,12 +83,46 @@ async fn a_row_that_fails_every_setup_can_be_corrected() {
         let has_failed = async || readiness(&cluster, node).await.contains("setup failed. See");
         wait_until("the node reports the failure", has_failed).await;
         assert!(!readiness(&cluster, node).await.contains("limit"));
+        let is_shown = async || unready_reason(&cluster, node).await.contains("the setup failed: ");
+        wait_until("the status shows the failure", is_shown).await;
     }
     api(&cluster, 0).request_ok("PUT /v1/kv/limit", "10").await.unwrap();
     for node in 0..3 {
         cluster.restart(node).await.unwrap();
     }
     assert_eq!(client(&cluster, 0).get("/").await.unwrap().text(), "ok");
+    assert_eq!(unready_reason(&cluster, 0).await, "");
+}
+
+#[tokio::test]
+async fn only_an_administrator_sees_the_error_of_a_setup() {
+    let mut cluster = start(1, empty_app, &[TOKENS]).await;
+    let broken = || empty_app().setup(async |_, (), _| Err("users/ann is invalid".into()));
+    cluster.upgrade(broken).await.unwrap_err();
+    let get = async |digit, path| {
+        api(&cluster, 0).with_token(Some(&token(digit))).get(path).await.unwrap().text()
+    };
+    let is_shown = async || get("3", "/v1/cluster").await.contains("failed: users/ann is invalid");
+    wait_until("the status has the error", is_shown).await;
+    for (digit, path) in [("1", "/v1/cluster"), ("3", "/readyz")] {
+        let text = get(digit, path).await;
+        assert!(text.contains("setup failed") && !text.contains("users/ann"), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn the_status_shows_a_setup_that_is_running() {
+    let mut cluster = start(1, empty_app, &[]).await;
+    let api = api(&cluster, 0);
+    let endless = || empty_app().setup(async |_, (), _| std::future::pending().await);
+    let is_shown = async || {
+        let status = api.get("/v1/cluster").await;
+        status.is_ok_and(|it| it.text().contains(r#"the application's setup has not finished""#))
+    };
+    tokio::select! {
+        result = cluster.upgrade(endless) => panic!("the setup ended: {result:?}"),
+        () = wait_until("the status shows the setup", is_shown) => {}
+    }
 }
 
 #[tokio::test]
@@ -98,6 +135,8 @@ async fn store_only_runs_no_code_of_the_application() {
     };
     let cluster = start(1, app, &["--store-only"]).await;
     assert!(readiness(&cluster, 0).await.contains("store_only is set"));
+    let is_shown = async || unready_reason(&cluster, 0).await.contains("store_only is set");
+    wait_until("the status shows it", is_shown).await;
     assert_eq!(api(&cluster, 0).get("/v1/kv/limit").await.unwrap().status, 404);
     client(&cluster, 0).get("/").await.unwrap_err();
 }
@@ -136,6 +175,8 @@ async fn a_blocked_node_gives_up_its_jobs_and_its_readiness_unless_it_is_the_las
     wait_until("both are blocked", async || is_blocked(&cluster, 1 - holder).await).await;
     for node in 0..2 {
         wait_until("it is ready", async || readiness(&cluster, node).await == "ok\n").await;
+        let is_shown = async || unready_reason(&cluster, node).await.contains("blocked");
+        wait_until("the status still shows it", is_shown).await;
     }
 }
 

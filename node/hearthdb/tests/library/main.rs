@@ -82,6 +82,15 @@ fn api(cluster: &Cluster, node: usize) -> Client {
     Client::new(cluster.api_url(node).strip_prefix("http://").unwrap().parse().unwrap()).patient()
 }
 
+/// Returns the reason why the application of `node` is not ready, as the first node reports it, or "".
+async fn unready_reason(cluster: &Cluster, node: usize) -> String {
+    let status = api(cluster, 0).get_json("/v1/cluster").await.unwrap();
+    let name = format!("n{}", node + 1);
+    let member =
+        status["members"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap();
+    member["unready_reason"].as_str().unwrap_or_default().to_owned()
+}
+
 fn client(cluster: &Cluster, node: usize) -> Client {
     Client::new(address(cluster, node)).patient()
 }

@@ -11,6 +11,7 @@ use hearthdb_store::backend::Declaration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::request::problem::Problem;
+use crate::status::unready::Unready;
 
 /// The indexes that the application relies on, whatever their state in the cluster.
 #[derive(Default)]
@@ -99,16 +100,17 @@ impl DeclaredIndexes {
     }
 
     /// Describes the first index that is not ready. The probes are public, so this names no row.
-    pub(crate) fn unready_reason(&self, view: &State) -> Option<String> {
+    pub(crate) fn unready_reason(&self, view: &State) -> Option<Unready> {
         if self.failure.lock().is_some() {
-            let reason = "an index cannot be built. See this node's log";
-            return Some(reason.to_owned());
+            return Some(Unready::new("an index cannot be built. See this node's log"));
         }
         self.indexes.read().keys().find_map(|index| {
             let status = view.index_status(index.name())?;
             let (done, rows) = (status.rows_done, status.rows);
-            matches!(status.state, IndexState::Building)
-                .then(|| format!("building the index {index}: {done} of {rows} rows"))
+            matches!(status.state, IndexState::Building).then(|| {
+                Unready::new("building an index")
+                    .with_detail(format!("building the index {index}: {done} of {rows} rows"))
+            })
         })
     }
 }

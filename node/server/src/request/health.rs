@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use crate::request::node_state::NodeState;
 use crate::status::application_health::{ApplicationState, STALE_REASON};
+use crate::status::unready::{BLOCKED_REASON, SETTING_UP_REASON, Unready};
 
 /// The topic of the query that [`readiness`] responds to.
 pub const READINESS_TOPIC: &str = "readiness";
@@ -37,36 +38,55 @@ pub fn application_check(node: &NodeState) -> Option<Check> {
     let health = &node.hosted.health;
     let is_withdrawn = health.state() == ApplicationState::Blocked
         && health.has_substitute.load(Ordering::Relaxed);
-    let reason = "the application's threads are blocked. See this node's log";
     setup_check(node)
         .or_else(|| (!health.is_admitted()).then(|| ("setup", Err(UNCONFIRMED_REASON.to_owned()))))
-        .or_else(|| is_withdrawn.then(|| ("application", Err(reason.to_owned()))))
+        .or_else(|| is_withdrawn.then(|| ("application", Err(BLOCKED_REASON.to_owned()))))
 }
 
 /// Returns a failing check until the application's setup has succeeded. The probes are public, so it
 /// omits the setup's error, which may name a row.
 pub fn setup_check(node: &NodeState) -> Option<Check> {
-    let reason = match node.hosted.health.state() {
-        ApplicationState::SetupFailed => {
-            "the application's setup failed. See this node's log, correct the cause, and restart the \
-             node"
-                .to_owned()
+    Some(("setup", Err(unfinished_setup(node)?.into_detail())))
+}
+
+/// Returns the reason why the application serves no requests, for the status of the cluster. Unlike
+/// [`application_check`], it has the setup's error, and includes a blocked node without a substitute.
+pub fn unready_application(node: &NodeState) -> Option<Unready> {
+    let health = &node.hosted.health;
+    if health.state() == ApplicationState::Blocked {
+        return Some(Unready::new(BLOCKED_REASON));
+    }
+    let unconfirmed = || (!health.is_admitted()).then(|| Unready::new(UNCONFIRMED_REASON));
+    let unready = unfinished_setup(node).or_else(unconfirmed)?;
+    Some(match health.setup_error.get() {
+        Some(error) => {
+            unready.with_detail(format!("{error}. Correct the cause, and restart the node"))
         }
-        ApplicationState::Stale => STALE_REASON.to_owned(),
-        ApplicationState::StoreOnly => "store_only is set, so the application is off".to_owned(),
-        _ if !node.hosted.is_setting_up.load(Ordering::Relaxed) => return None,
-        _ if !node.hosted.health.is_admitted() => {
-            format!("the application's setup has not finished: {UNCONFIRMED_REASON}")
+        None => unready,
+    })
+}
+
+fn unfinished_setup(node: &NodeState) -> Option<Unready> {
+    let hosted = &node.hosted;
+    Some(match hosted.health.state() {
+        ApplicationState::SetupFailed => Unready::new(
+            "the application's setup failed. See this node's log, correct the cause, and restart the \
+             node",
+        ),
+        ApplicationState::Stale => Unready::new(STALE_REASON),
+        ApplicationState::StoreOnly => Unready::new("store_only is set, so the application is off"),
+        _ if !hosted.is_setting_up.load(Ordering::Relaxed) => return None,
+        _ if !hosted.health.is_admitted() => {
+            Unready::new(format!("{SETTING_UP_REASON}: {UNCONFIRMED_REASON}"))
         }
         _ => {
-            let store = node.store.get();
-            let index = store.and_then(|it| node.hosted.indexes.unready_reason(&*it.unchecked_view().ok()?));
-            let reason = index.or_else(|| node.hosted.table_scans.unready_reason());
-            let reason = reason.or_else(|| node.hosted.search_indexes.unready_reason());
-            reason.unwrap_or_else(|| "the application's setup has not finished".to_owned())
+            let view = node.store.get().and_then(|store| store.unchecked_view().ok());
+            view.and_then(|view| hosted.indexes.unready_reason(&view))
+                .or_else(|| hosted.table_scans.unready_reason())
+                .or_else(|| hosted.search_indexes.unready_reason())
+                .unwrap_or_else(|| Unready::new(SETTING_UP_REASON))
         }
-    };
-    Some(("setup", Err(reason)))
+    })
 }
 
 /// Waits until the [`ready_checks`] pass, except those in `excluded`. Returns false if the node

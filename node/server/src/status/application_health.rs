@@ -1,8 +1,8 @@
 //! Whether the application runs on this node. The node is a healthy member either way.
 
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 
 use hearthdb_monitoring::metrics::gauge_vec;
 use prometheus::{IntGaugeVec, Registry};
@@ -13,6 +13,9 @@ pub const STALE_REASON: &str = "this release is stale: two later ones have start
     could undo their changes. The node runs only the store. Deploy the newest release, or give this one \
     a new version. To run it anyway, save a backup, and restart with --force-backfills or, under `dev`, \
     with HEARTH_FORCE_BACKFILLS=true";
+
+/// Maximum length of a setup's error in the status. The log has all of it.
+const SETUP_ERROR_CHARS_MAX: usize = 512;
 
 /// The condition of the application. One whose setup is in progress counts as running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,6 +69,8 @@ pub struct ApplicationHealth {
     is_admitted: watch::Sender<bool>,
     /// Whether the release is stale. Every request reads it, so it needs no lock.
     is_refused: AtomicBool,
+    /// It may name a row, or quote a setting.
+    pub(crate) setup_error: OnceLock<String>,
     gauges: IntGaugeVec,
 }
 
@@ -79,6 +84,7 @@ impl ApplicationHealth {
             state: watch::Sender::new(ApplicationState::Running),
             is_admitted: watch::Sender::new(true),
             is_refused: AtomicBool::new(false),
+            setup_error: OnceLock::new(),
             gauges: gauge_vec(registry, "hearth_application_state", help, "state")?,
         };
         health.set_state(ApplicationState::Running);
@@ -94,6 +100,12 @@ impl ApplicationHealth {
             self.gauges.with_label_values(&[label]).set((other == state).into());
         }
         self.state.send_replace(state);
+    }
+
+    /// Records that the setup has failed, until the node restarts.
+    pub fn fail_setup(&self, error: &str) {
+        self.setup_error.get_or_init(|| error.chars().take(SETUP_ERROR_CHARS_MAX).collect());
+        self.set_state(ApplicationState::SetupFailed);
     }
 
     /// Returns whether the cluster has confirmed that the release is not stale.

@@ -2,11 +2,14 @@
 //!
 //! Operators ask only after something has happened, so the node also observes between requests.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use hearthdb_raft::{ClusterStatus, RaftStore};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+
+use crate::status::unready::{self, Unready};
 
 const OBSERVATION_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -18,6 +21,16 @@ enum Fault {
     DiskLow(u64),
     LostValues(u64),
     DamagedHistory(u64),
+    Unready(u64),
+}
+
+/// The state of the members at one time.
+pub struct Observation {
+    pub status: ClusterStatus,
+    /// The members whose application is not ready, by ID.
+    pub unready: BTreeMap<u64, Unready>,
+    /// The time since which the faults have been the same.
+    pub since: SystemTime,
 }
 
 /// The faults of the latest observation, and the time at which they last changed.
@@ -25,14 +38,15 @@ enum Fault {
 pub struct ClusterState(Mutex<Option<(Vec<Fault>, SystemTime)>>);
 
 impl ClusterState {
-    /// Queries the members. Also returns the time since which their faults have been the same.
-    pub async fn observe(&self, store: &RaftStore) -> (ClusterStatus, SystemTime) {
-        let status = store.cluster_status().await;
-        let faults = list_faults(&status, store.quota_usage().disk_free_min);
+    /// Queries the members.
+    pub async fn observe(&self, store: &RaftStore) -> Observation {
+        let (status, unready) = tokio::join!(store.cluster_status(), unready::query_members(store));
+        let mut faults = list_faults(&status, store.quota_usage().disk_free_min);
+        faults.extend(unready.keys().copied().map(Fault::Unready));
         let mut latest = self.0.lock();
         latest.take_if(|(known, _)| *known != faults);
         let since = latest.get_or_insert_with(|| (faults, SystemTime::now())).1;
-        (status, since)
+        Observation { status, unready, since }
     }
 }
 

@@ -8,3 +8,4 @@ pub(crate) mod index_metrics;
 pub mod jobs;
 pub mod search_indexes;
 pub mod table_scans;
+pub mod unready;

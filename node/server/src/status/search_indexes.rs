@@ -13,6 +13,7 @@ use parking_lot::RwLock;
 use prometheus::{IntGaugeVec, Registry};
 
 use crate::request::node_state::NodeState;
+use crate::status::unready::Unready;
 
 /// The topic of the query that returns a member's [`SearchIndexes::list`] in JSON.
 pub const TOPIC: &str = "search_indexes";
@@ -104,9 +105,10 @@ impl SearchIndexes {
     }
 
     /// The probes are public, so this names no table.
-    pub(crate) fn unready_reason(&self) -> Option<String> {
+    pub(crate) fn unready_reason(&self) -> Option<Unready> {
         let statuses = self.statuses.read();
         let building = statuses.values().find(|it| it.state == SearchIndexState::Building)?;
-        Some(format!("building a search index: {} rows so far", building.rows))
+        let detail = format!("building a search index: {} rows so far", building.rows);
+        Some(Unready::new("building a search index").with_detail(detail))
     }
 }

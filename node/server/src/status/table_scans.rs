@@ -16,6 +16,7 @@ use prometheus::{IntCounterVec, IntGaugeVec, Registry};
 use serde::de::DeserializeOwned;
 
 use crate::request::problem::{Code, Problem};
+use crate::status::unready::Unready;
 
 /// The topic of the query that returns a member's [`TableScans::list`] in JSON.
 pub const TOPIC: &str = "table_scans";
@@ -153,16 +154,17 @@ impl TableScans {
     }
 
     /// Describes the scan that the node's start waits for. The probes are public, so this names no row.
-    pub(crate) fn unready_reason(&self) -> Option<String> {
+    pub(crate) fn unready_reason(&self) -> Option<Unready> {
         if self.failure.lock().is_some() {
-            let reason = "this release cannot read or fill some rows. See `hearth status`, or this \
-                          node's log";
-            return Some(reason.to_owned());
+            let reason = "this release cannot read or fill some rows. Correct those that `hearth \
+                          status` or this node's log lists, or roll back";
+            return Some(Unready::new(reason));
         }
         let scans = self.scans.lock();
         let scan = scans.values().find(|scan| scan.state == TableScanState::Scanning)?;
         let rows = scan.rows_done + scan.rows_remaining;
-        Some(format!("running {}: {} of {rows} rows", scan.subject(), scan.rows_done))
+        let detail = format!("running {}: {} of {rows} rows", scan.subject(), scan.rows_done);
+        Some(Unready::new("running a backfill or a row check").with_detail(detail))
     }
 }
 

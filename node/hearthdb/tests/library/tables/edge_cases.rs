@@ -131,6 +131,7 @@ async fn the_status_does_not_quote_another_table_to_a_tenant() -> Result<()> {
     let tenant = admin.create_tenant("users").await;
     let status = tenant.get("/v1/cluster").await.unwrap().text();
     assert!(status.contains(USERS.key(1).as_str()), "{status}");
+    assert!(status.contains(r#""unready_reason":"this release cannot read or fill"#), "{status}");
     assert!(!status.contains("hunter2") && !status.contains("secrets/"), "{status}");
     Ok(())
 }

@@ -14,11 +14,14 @@ use axum::Json;
 use axum::http::Uri;
 use hearthdb_api::cluster::{ClusterStatus, Member, MemberState, QuotaUsage};
 use hearthdb_api::membership::MemberRole;
+use hearthdb_model::keys::QUEUES_PAUSED_KEY;
 use hearthdb_raft::{MemberStatus, quorum};
 use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
+use hearthdb_server::status::cluster_state::Observation;
+use hearthdb_server::status::unready::Unready;
 use hearthdb_server::status::{search_indexes, table_scans};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::policy::Action;
@@ -42,8 +45,14 @@ errors!(StatusErrors: InvalidParameter, NoLeader);
 pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Problem> {
     reject_query(&uri)?;
     let store = caller.store().await?;
+    // The error of a setup may name any key, or quote a setting, as the log does.
+    let may_read_log = [Action::Administer, Action::Read]
+        .into_iter()
+        .all(|action| caller.authorize(action, "key", &KeyRange::prefix("")).is_ok());
+    let describe =
+        |unready: Unready| if may_read_log { unready.into_detail() } else { unready.reason };
     let (status, mut table_scans, stale_release_nodes, mut tables, search_indexes) = tokio::join!(
-        collect_status(&caller.node),
+        observe(&caller.node, describe),
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
         table_scans::query_declared_tables(store),
@@ -75,8 +84,16 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
 
 /// Returns the status without the indexes and the table scans, whose failures name keys.
 pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Problem> {
+    observe(node, |unready| unready.reason).await
+}
+
+/// Like [`collect_status`]. `describe` chooses the text for a member that is not ready.
+async fn observe(
+    node: &NodeState,
+    describe: impl Fn(Unready) -> String,
+) -> Result<ClusterStatus, Problem> {
     let store = node.store().await?;
-    let ((observed, since), backup) =
+    let (Observation { status: observed, mut unready, since }, backup) =
         tokio::join!(node.cluster_state.observe(store), node.backups.cluster_status(store));
     let hearthdb_raft::ClusterStatus {
         node: local,
@@ -119,6 +136,7 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
             idempotency_bytes_max: store.idempotency_bytes_max(),
         }),
         backup: Some(backup),
+        queues_paused: view.as_ref().is_some_and(|view| view.get(QUEUES_PAUSED_KEY).is_some()),
         history: view.map(|view| history::status(store, &view)),
         singletons: node.hosted.jobs.singletons(store),
         queues: node.hosted.jobs.queues(store),
@@ -130,6 +148,10 @@ pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Pr
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))
+            .map(|member| {
+                let unready_reason = unready.remove(&member.id).map(&describe);
+                Member { unready_reason, ..member }
+            })
             .collect(),
     })
 }
@@ -166,6 +188,7 @@ fn to_member_json(
         version: report.map(|report| report.version.clone()),
         application,
         application_version,
+        unready_reason: None,
         tables: None,
         level_max: status.feature_level_max,
         term: report.map(|report| report.term),
