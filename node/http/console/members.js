@@ -36,15 +36,19 @@ export function findLeader(cluster) {
   return cluster.members.find(member => claims(member) && member.term === latestTerm);
 }
 
-function listFaults(member, { stale_release_nodes: stale = [] }) {
+function listFaults(member, { stale_release_nodes: stale = [], search_indexes: searches = [] }) {
   const { name, awaited, state, disk_low: isDiskLow, lost_values: lost } = member;
   const faults = [
     !awaited && STATE_FAULTS[state],
     isDiskLow && 'is low on disk space',
     lost && `has ${formatCount(lost, 'lost value')}`,
     member.damaged_history_revision && 'has a damaged history',
-    member.unready_reason ? 'is not ready' : stale.includes(name) && 'runs a stale release',
   ];
+  if (member.unready_reason) faults.push('is not ready');
+  else {
+    const lacksSearch = searches.some(index => index.node === name && index.state !== 'ready');
+    faults.push(stale.includes(name) && 'runs a stale release', lacksSearch && 'lacks a search index');
+  }
   return faults.filter(Boolean).map(fault => `${name} ${fault}`);
 }
 

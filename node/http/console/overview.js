@@ -53,7 +53,7 @@ export function renderWarnings(cluster) {
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
   const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
   const builds = indexes.filter(index => index.state === 'failed').length;
-  const searches = (cluster.search_indexes ?? []).filter(index => index.state === 'failed');
+  const searches = (cluster.search_indexes ?? []).filter(index => index.state !== 'ready');
   return [
     ...renderIdleQueues(cluster),
     isBackupMissing(backup) &&
@@ -62,8 +62,9 @@ export function renderWarnings(cluster) {
       warn(`The last backup failed or was skipped on ${backup.failing.join(', ')}.`, 'Show the log',
         link('logs', { text: 'backup' })),
     builds > 0 && warn(`${formatCount(builds, 'index build')} failed.`, 'Show indexes', '#indexes'),
-    ...searches.map(({ name, node }) =>
-      warn(`The search index ${formatName(name)} has failed on ${node}.`, 'Show the log', link('logs', { node }))),
+    ...searches.map(({ name, node, state }) =>
+      warn(`The search index ${formatName(name)} ${state === 'failed' ? 'has failed' : 'is being built'} on ${node}.`,
+        'Show the log', link('logs', { node }))),
     scans.some(scan => scan.rows_failed > 0) &&
       warn('Some rows fail a backfill, or the check of a new release.', 'Show them', '#backfills'),
     cluster.stale_release_nodes &&

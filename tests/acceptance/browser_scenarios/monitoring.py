@@ -88,6 +88,9 @@ def verdicts(cluster, node, page):
     page.shows("are not ready: the setup failed: <b>no</b> mail.", "main")
     fake(page, "/v1/cluster", json.dumps(status | {"stale_release_nodes": ["n2"]}))
     soon(page, f"{but} n2 runs a stale release.", ".verdict.warn")
+    search = {"name": "notes/:search:body", "node": "n1", "state": "building"}
+    fake(page, "/v1/cluster", json.dumps(status | {"search_indexes": [search]}))
+    soon(page, f"{but} n1 lacks a search index.", ".verdict.warn")
     for body, code, text in [
         (json.dumps(status | {"removed": "by an operator"}), 200, "its information is stale"),
         ("no backend is up", 503, "no backend is up"),
