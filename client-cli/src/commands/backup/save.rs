@@ -85,7 +85,10 @@ impl Save {
     /// Returns the header and size of the backup. The object appears only if the backup is
     /// complete.
     async fn upload(&self, client: &Client, object: &Location) -> Result<(Header, u64), Failure> {
-        if !self.force && object.start_download().await?.is_some() {
+        let unknown = |error| {
+            Failure::Failed(format!("{error}. To write it even if it exists, pass --force"))
+        };
+        if !self.force && object.exists().await.map_err(unknown)? {
             return Err(Failure::Failed(format!("{object} exists: pass --force to replace it")));
         }
         let (mut upload, mut bytes) = (object.start_upload().await?, 0);

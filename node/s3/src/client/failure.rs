@@ -8,17 +8,36 @@ use object_store::client::{HttpError, HttpErrorKind};
 const CREDENTIALS: &str = "Check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, and \
     their permissions";
 const REGION: &str = "Set AWS_REGION to the bucket's region";
+/// A proxy may respond with a whole web page.
+const CAUSE_BYTES_MAX: usize = 500;
 
 fn sources(error: &object_store::Error) -> impl Iterator<Item = &(dyn Error + 'static)> {
     std::iter::successors(Some(error as &dyn Error), |error| (*error).source())
 }
 
-/// Returns the innermost cause, on one line. Of an S3 error document, returns only the code.
+/// Returns the text of the first XML element `name` in `document`.
+fn element<'a>(document: &'a str, name: &str) -> Option<&'a str> {
+    let (_, rest) = document.split_once(&format!("<{name}>"))?;
+    Some(rest.split_once(&format!("</{name}>"))?.0)
+}
+
+/// Returns the innermost cause, on one line. Of an S3 error document, returns the code and the
+/// message.
 pub(super) fn cause(error: &object_store::Error) -> String {
     let cause = sources(error).last().map_or_default(ToString::to_string);
-    let code = cause.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>"));
-    let words = code.map_or(cause.as_str(), |(code, _)| code).split_whitespace();
-    Vec::from_iter(words).join(" ").trim_end_matches(':').to_owned()
+    let text = match element(&cause, "Code") {
+        Some(code) => format!("{code}: {}", element(&cause, "Message").unwrap_or_default()),
+        None => cause,
+    };
+    let words = text.split(|it: char| it.is_whitespace() || it.is_control());
+    let line = Vec::from_iter(words.filter(|word| !word.is_empty())).join(" ");
+    line[..line.floor_char_boundary(CAUSE_BYTES_MAX)].trim_end_matches([':', '.']).to_owned()
+}
+
+/// Returns whether the server refused a part because it has no checksum. No error code says so.
+pub(super) fn is_checksum_missing(error: &object_store::Error) -> bool {
+    let cause = cause(error).to_ascii_lowercase();
+    cause.contains("checksum") || cause.contains("content-md5")
 }
 
 /// Returns whether the server responded to a range with a success other than 206.
@@ -33,15 +52,12 @@ pub(super) fn remedy(error: &object_store::Error) -> &'static str {
             HttpErrorKind::Timeout => {
                 "Check AWS_ENDPOINT_URL and the network, or raise AWS_TIMEOUT"
             }
-            _ => {
-                "Check AWS_ENDPOINT_URL and the network (an http:// endpoint also needs \
-                 AWS_ALLOW_HTTP=true)"
-            }
+            _ => "Check AWS_ENDPOINT_URL and the network",
         };
     }
     let cause = cause(error);
     let has_status = |status: u16| cause.contains(&format!("status code: {status}"));
-    match cause.as_str() {
+    match cause.split(':').next().unwrap_or_default() {
         "AccessDenied"
         | "ExpiredToken"
         | "InvalidAccessKeyId"

@@ -8,6 +8,7 @@
 mod failure;
 #[cfg(test)]
 mod tests;
+mod variables;
 
 use std::fmt;
 use std::str::FromStr;
@@ -17,14 +18,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
 use object_store::{
     ClientConfigKey, GetOptions, GetRange, GetResult, MultipartUpload, ObjectMeta, ObjectStore,
-    ObjectStoreExt, PutPayloadMut, RetryConfig,
+    ObjectStoreExt, PutPayload, PutPayloadMut, RetryConfig,
 };
 
-use crate::listing::{Entry, NO_BACKUP_MESSAGE, newest_backup};
+use crate::listing::{Entry, NO_BACKUP_MESSAGE, PREFIX, SUFFIX, newest_backup};
 
 const SCHEME: &str = "s3://";
 
@@ -91,10 +93,18 @@ impl Url {
 }
 
 /// An object or prefix, with a client for its bucket. All operations need a Tokio runtime.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Location {
     store: Arc<AmazonS3>,
+    /// The settings of `store`, which include its credentials.
+    settings: Arc<AmazonS3Builder>,
     url: Url,
+}
+
+impl fmt::Debug for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Location").field("url", &self.url).finish_non_exhaustive()
+    }
 }
 
 impl fmt::Display for Location {
@@ -109,7 +119,8 @@ impl Location {
     /// # Errors
     /// An `AWS_*` variable is invalid, or the system has no CA certificates.
     pub fn new(url: &Url) -> Result<Self, Error> {
-        Self::with_settings(url, AmazonS3Builder::from_env())
+        let invalid = |reason| Error { action: "configure access to", url: url.clone(), reason };
+        Self::with_settings(url, variables::read(std::env::vars_os()).map_err(invalid)?)
     }
 
     fn with_settings(url: &Url, mut settings: AmazonS3Builder) -> Result<Self, Error> {
@@ -131,11 +142,13 @@ impl Location {
         if let Some(timeout) = timeout.or_else(|| settings.get_config_value(&total_key)) {
             settings = settings.with_config(read_key, timeout).with_config(total_key, "24h");
         }
-        let store = settings.with_bucket_name(&url.bucket).with_retry(retry).build();
-        let store = store.map_err(|error| {
+        // Not every server has `DeleteObjects`, and objects are deleted one at a time anyway.
+        let settings = settings.with_disable_bulk_delete(true);
+        let settings = settings.with_bucket_name(&url.bucket).with_retry(retry);
+        let store = settings.clone().build().map_err(|error| {
             url.error_with_remedy("configure access to", &error, "Check the AWS_* variables")
         })?;
-        Ok(Self { store: Arc::new(store), url: url.clone() })
+        Ok(Self { store: Arc::new(store), settings: Arc::new(settings), url: url.clone() })
     }
 
     /// Obtains the credentials of a role, which are then cached. As part of a request, that failure
@@ -165,7 +178,7 @@ impl Location {
     #[must_use]
     pub fn join(&self, name: &str) -> Self {
         let url = Url { bucket: self.url.bucket.clone(), key: self.url.key.clone().join(name) };
-        Self { store: Arc::clone(&self.store), url }
+        Self { url, ..self.clone() }
     }
 
     /// Lists the objects directly under this prefix.
@@ -173,15 +186,58 @@ impl Location {
     /// # Errors
     /// Fails if the server is unreachable or rejects the request, as do the other operations.
     pub async fn list(&self) -> Result<Vec<Entry>, Error> {
+        // Without `/` and `.`, with which the keys begin that the library cannot list.
+        let initials = (' '..='~').filter(|initial| !matches!(initial, '/' | '.'));
+        self.list_or_narrow(initials.map(String::from).collect()).await
+    }
+
+    /// Lists the objects directly under this prefix whose names begin with `start`.
+    pub async fn list_starting_with(&self, start: &str) -> Result<Vec<Entry>, Error> {
+        let mut entries = self.list_or_narrow(vec![start.to_owned()]).await?;
+        entries.retain(|entry| entry.name.starts_with(start));
+        Ok(entries)
+    }
+
+    /// Lists the whole prefix, because some policies and buckets permit no narrower listing. The
+    /// library fails it if one key is not a valid path, such as `prod//notes.txt`. Then lists only
+    /// the names that begin with one of `starts`.
+    async fn list_or_narrow(&self, starts: Vec<String>) -> Result<Vec<Entry>, Error> {
         self.load_credentials().await?;
-        let listed = self.store.list_with_delimiter(Some(&self.url.key)).await;
-        let objects = listed.map_err(|error| self.url.error("list", &error))?.objects.into_iter();
+        let list_error = |error| self.url.error("list", &error);
+        match self.list_pages("").await {
+            Err(object_store::Error::InvalidPath { .. }) => {}
+            listed => return listed.map_err(list_error),
+        }
+        let mut entries = Vec::new();
+        for start in starts {
+            entries.extend(self.list_pages(&start).await.map_err(list_error)?);
+        }
+        Ok(entries)
+    }
+
+    async fn list_pages(&self, start: &str) -> object_store::Result<Vec<Entry>> {
+        let prefix = match self.url.key.as_ref() {
+            "" => start.to_owned(),
+            key => format!("{key}/{start}"),
+        };
+        let prefix = Some(prefix.as_str()).filter(|prefix| !prefix.is_empty());
         let entry = |object: ObjectMeta| Entry {
             name: object.location.filename().unwrap_or_default().to_owned(),
             modified: object.last_modified.into(),
             bytes: object.size,
         };
-        Ok(objects.map(entry).collect())
+        let mut entries = Vec::new();
+        let mut page_token = None;
+        loop {
+            let delimiter = Some("/".into());
+            let options = PaginatedListOptions { delimiter, page_token, ..Default::default() };
+            let page = self.store.list_paginated(prefix, options).await?;
+            entries.extend(page.result.objects.into_iter().map(entry));
+            page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.is_none() {
+                return Ok(entries);
+            }
+        }
     }
 
     /// Deletes the object. Succeeds if it does not exist.
@@ -220,15 +276,42 @@ impl Location {
 
     /// Starts a download. Returns `None` if there is no such object.
     pub async fn start_download(&self) -> Result<Option<Download>, Error> {
+        match self.look_up().await? {
+            Lookup::Found(download) => Ok(Some(*download)),
+            Lookup::Missing => Ok(None),
+            Lookup::Denied(error) => Err(error),
+        }
+    }
+
+    /// Returns whether the object exists.
+    pub async fn exists(&self) -> Result<bool, Error> {
+        let denial = match self.look_up().await? {
+            Lookup::Found(_) => return Ok(true),
+            Lookup::Missing => return Ok(false),
+            Lookup::Denied(error) => error,
+        };
+        let key = &self.url.key;
+        let name = key.filename().unwrap_or_default();
+        let url = Url { bucket: self.url.bucket.clone(), key: key.parent().unwrap_or_default() };
+        let entries = Self { url, ..self.clone() }.list_starting_with(name).await;
+        Ok(entries.map_err(|_| denial)?.iter().any(|entry| entry.name == name))
+    }
+
+    async fn look_up(&self) -> Result<Lookup, Error> {
         if self.url.key.as_ref().is_empty() {
-            return Ok(None);
+            return Ok(Lookup::Missing);
         }
         self.load_credentials().await?;
         match self.store.head(&self.url.key).await {
             Ok(object) => {
-                Ok(Some(Download { location: self.clone(), object, offset: 0, response: None }))
+                let download =
+                    Download { location: self.clone(), object, offset: 0, response: None };
+                Ok(Lookup::Found(Box::new(download)))
             }
-            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(object_store::Error::NotFound { .. }) => Ok(Lookup::Missing),
+            Err(error @ object_store::Error::PermissionDenied { .. }) => {
+                Ok(Lookup::Denied(self.url.error("read", &error)))
+            }
             Err(error) => Err(self.url.error("read", &error)),
         }
     }
@@ -236,11 +319,26 @@ impl Location {
     /// Starts downloading this object or, if this is a prefix, the newest scheduled backup under
     /// it.
     pub async fn download_backup(&self) -> Result<Download, Error> {
-        if let Some(download) = self.start_download().await? {
-            return Ok(download);
-        }
+        let denial = match self.look_up().await? {
+            Lookup::Found(download) => return Ok(*download),
+            Lookup::Missing => None,
+            Lookup::Denied(error) => Some(error),
+        };
         let error = |reason| Error { action: "read", url: self.url.clone(), reason };
-        let name = newest_backup(self.list().await?).map_err(error)?;
+        let newest = match self.list_starting_with(PREFIX).await {
+            Ok(entries) => newest_backup(entries).map_err(error),
+            Err(failure) => Err(error(format!(
+                "it is not a readable object, and listing it failed: {}. Without the permission to \
+                 list, give the full URL of a backup",
+                failure.reason
+            ))),
+        };
+        let name = match (newest, denial) {
+            (Err(_), Some(denial)) if self.url.key.as_ref().ends_with(SUFFIX) => {
+                return Err(denial);
+            }
+            (newest, _) => newest?,
+        };
         self.join(&name).start_download().await?.ok_or_else(|| error(NO_BACKUP_MESSAGE.to_owned()))
     }
 
@@ -251,10 +349,23 @@ impl Location {
             return Err(Error { action: "write", url: self.url.clone(), reason });
         }
         self.load_credentials().await?;
-        let parts = self.store.put_multipart(&self.url.key).await;
-        let parts = parts.map_err(|error| self.url.error("write", &error))?;
-        Ok(Upload { url: self.url.clone(), multipart: parts, current_part: PutPayloadMut::new() })
+        let multipart = self.store.put_multipart(&self.url.key).await;
+        Ok(Upload {
+            location: self.clone(),
+            multipart: multipart.map_err(|error| self.url.error("write", &error))?,
+            current_part: PutPayloadMut::new(),
+            has_parts: false,
+        })
     }
+}
+
+/// The response to a request for an object's metadata.
+enum Lookup {
+    Found(Box<Download>),
+    Missing,
+    /// The object may be missing too. S3 admits that only to a client that may list the whole
+    /// bucket, and a policy for `prod/*` does not cover the key `prod`.
+    Denied(Error),
 }
 
 /// A download in progress. It resumes after an interruption, unless the object has been replaced.
@@ -341,9 +452,10 @@ impl Download {
 /// A multipart upload in progress.
 #[derive(Debug)]
 pub struct Upload {
-    url: Url,
+    location: Location,
     multipart: Box<dyn MultipartUpload>,
     current_part: PutPayloadMut,
+    has_parts: bool,
 }
 
 impl Upload {
@@ -365,16 +477,37 @@ impl Upload {
     /// Sends the last part and creates the object.
     pub async fn finish(&mut self) -> Result<(), Error> {
         self.send_part().await?;
-        self.multipart.complete().await.map(drop).map_err(|error| self.url.error("write", &error))
+        let completed = self.multipart.complete().await;
+        completed.map(drop).map_err(|error| self.location.url.error("write", &error))
     }
 
     /// Deletes the parts of a failed upload, which are invisible but consume storage until deleted.
     pub async fn abort(&mut self) -> Result<(), Error> {
-        self.multipart.abort().await.map_err(|error| self.url.error("abort the upload to", &error))
+        let aborted = self.multipart.abort().await;
+        aborted.map_err(|error| self.location.url.error("abort the upload to", &error))
     }
 
     async fn send_part(&mut self) -> Result<(), Error> {
         let part = std::mem::take(&mut self.current_part).freeze();
-        self.multipart.put_part(part).await.map_err(|error| self.url.error("write", &error))
+        let is_first = !std::mem::replace(&mut self.has_parts, true);
+        let sent = match self.multipart.put_part(part.clone()).await {
+            Err(error) if is_first && failure::is_checksum_missing(&error) => {
+                self.restart_with_checksums(part).await
+            }
+            sent => sent,
+        };
+        sent.map_err(|error| self.location.url.error("write", &error))
+    }
+
+    /// A bucket with Object Lock requires checksums, which must be announced when an upload starts.
+    /// They are not the default, because other servers refuse them.
+    async fn restart_with_checksums(&mut self, first_part: PutPayload) -> object_store::Result<()> {
+        // The refused upload has no part, so it takes no storage if it cannot be aborted.
+        drop(self.multipart.abort().await);
+        let Location { store, settings, url } = &self.location;
+        let settings = AmazonS3Builder::clone(settings).with_checksum_algorithm(Checksum::SHA256);
+        let store = settings.with_credentials(Arc::clone(store.credentials())).build()?;
+        self.multipart = store.put_multipart(&url.key).await?;
+        self.multipart.put_part(first_part).await
     }
 }

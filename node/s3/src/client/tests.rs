@@ -179,8 +179,6 @@ async fn errors_blame_the_credentials_only_if_they_are_the_cause() {
     }
 
     let endpoint = serve(|_| b"HTTP/1.1 404 Not Found\r\nconnection: close\r\n\r\n".to_vec());
-    let without_http = connect(settings(&endpoint).with_allow_http(false));
-    assert_remedy(without_http.list().await.unwrap_err(), "AWS_ALLOW_HTTP");
     let without_key = settings(&endpoint).with_metadata_endpoint(&endpoint);
     let without_key = Location::with_settings(&"s3://bucket/key".parse().unwrap(), without_key);
     assert_remedy(without_key.unwrap().list().await.unwrap_err(), SECRET);
