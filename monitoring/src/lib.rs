@@ -4,7 +4,8 @@
 //! A process has one [`prometheus::Registry`], created by [`registry::registry`] and passed to each
 //! module, which registers its own metrics in it. A process has one log, set up by [`logs::init`]:
 //! `tracing` events are written as lines to standard output and, optionally, as JSON lines to daily
-//! files. Individual requests can be traced across all nodes (see [`traces`]).
+//! files. Individual requests can be traced across all nodes (see [`traces`]). The [`supervisor`] keeps
+//! background tasks from ending unnoticed.
 //!
 //! # Invariants
 //! - Logging never blocks the calling thread. Lines pass through a bounded queue to a dedicated
@@ -32,5 +33,6 @@ pub mod log_throttle;
 pub mod logs;
 pub mod metrics;
 pub mod registry;
+pub mod supervisor;
 mod sys;
 pub mod traces;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use hearthdb_monitoring::supervisor::Supervisor;
 use prometheus::{IntCounter, IntCounterVec, IntGauge, IntGaugeVec, Opts, Registry};
 
 use crate::locks::{lock, try_lock};
@@ -163,6 +164,8 @@ impl<T> Pool<T> {
 pub struct ComputeMetrics {
     ready: IntGaugeVec,
     sources: IntCounterVec,
+    /// Restarts the producers.
+    pub(super) supervisor: Supervisor,
 }
 
 /// The metrics of one endpoint.
@@ -196,7 +199,7 @@ impl ComputeMetrics {
         )?;
         registry.register(Box::new(ready.clone()))?;
         registry.register(Box::new(sources.clone()))?;
-        Ok(Self { ready, sources })
+        Ok(Self { ready, sources, supervisor: Supervisor::register(registry, "compute")? })
     }
 
     /// Creates an endpoint's series up front so that rates start from zero.

@@ -58,8 +58,13 @@ pub fn start(node: &Arc<NodeState>, state: ListenerState) -> Arc<Server> {
     server.metrics.iter().filter(has_alert).for_each(RouteMetrics::initialize_calls);
     let (node, mut stopped) = (Arc::clone(node), state.stopped.clone());
     tokio::spawn(async move {
+        let monitor = async {
+            while node.supervisor.must_restart("etcd leader monitor", state.leader.run(&node)).await
+            {
+            }
+        };
         tokio::select! {
-            () = state.leader.run(&node) => {}
+            () = monitor => {}
             _ = stopped.wait_for(|stopped| *stopped) => {}
         }
     });

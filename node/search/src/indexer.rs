@@ -90,7 +90,11 @@ pub(crate) fn start(
     let is_new = node.hosted.search_indexes.insert(name, Arc::clone(&indexer) as _);
     let is_running = is_new && !node.store.is_compute_only;
     if is_running {
-        node.hosted.runtime.spawn(indexer.run(Arc::clone(node)));
+        let input = (indexer, Arc::clone(node));
+        let task = node
+            .supervisor
+            .restarting("search indexer", input, |(indexer, node)| indexer.run(node));
+        node.hosted.runtime.spawn(task);
     }
     async move {
         if is_running {

@@ -174,6 +174,11 @@ pub fn is_running(pid: Pid) -> bool {
     procfs::process::Process::new(pid.as_raw_pid()).is_ok_and(|process| process.is_alive())
 }
 
+/// Returns the address of the Unix socket `name` in the abstract namespace.
+pub fn abstract_socket_address(name: &[u8]) -> io::Result<std::os::unix::net::SocketAddr> {
+    std::os::linux::net::SocketAddrExt::from_abstract_name(name)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

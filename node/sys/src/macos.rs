@@ -96,3 +96,8 @@ pub fn is_running(pid: Pid) -> bool {
         .output();
     ps.is_ok_and(|ps| ps.stdout.trim_ascii().first().is_some_and(|state| *state != b'Z'))
 }
+
+/// Fails, because only Linux has abstract sockets.
+pub fn abstract_socket_address(_name: &[u8]) -> io::Result<std::os::unix::net::SocketAddr> {
+    Err(io::ErrorKind::Unsupported.into())
+}

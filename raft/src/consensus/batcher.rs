@@ -32,6 +32,7 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use hearthdb_io::threads::pipeline::Pipeline;
 use hearthdb_io::threads::yielding::yield_to_others;
+use hearthdb_monitoring::supervisor::essential;
 use hearthdb_state::command::batch::CommandBatch;
 use hearthdb_state::types::raft::{Responder, TypeConfig};
 use hearthdb_state::types::write_outcome::ProposeError;
@@ -42,7 +43,7 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use parking_lot::Mutex;
 use prometheus::local::LocalHistogram;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 
@@ -50,6 +51,7 @@ use crate::clock::cluster_clock::Clock;
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, node_stopped};
+use crate::consensus::proposer::ProposalLimits;
 use crate::consensus::state_machine::Raft;
 use crate::consensus::write_cost::{BATCH_CHANGE_BYTES_MAX, WriteCost};
 
@@ -259,9 +261,10 @@ impl ProposalBatcher {
         metrics: Arc<ConsensusMetrics>,
         capacity: Arc<ClusterCapacity>,
         stall: StallDetector,
-        proposals_max: usize,
-        request_timeout: Duration,
+        limits: &ProposalLimits,
+        failure: watch::Sender<Option<String>>,
     ) -> Self {
+        let ProposalLimits { proposals_max, request_timeout, .. } = *limits;
         let durations = metrics.propose_duration_seconds.local();
         let shared = Arc::new(Shared { queue: Mutex::default(), ready: Notify::new(), metrics });
         let task = BatchTask {
@@ -274,7 +277,8 @@ impl ProposalBatcher {
             in_flight: Vec::new(),
             durations,
         };
-        Self { shared, proposals_max, task: tokio::spawn(task.run()).abort_handle() }
+        let task = tokio::spawn(essential("proposal batcher", failure, task.run()));
+        Self { shared, proposals_max, task: task.abort_handle() }
     }
 
     /// Returns the memory that is reserved for the commands that are not applied yet, in bytes.

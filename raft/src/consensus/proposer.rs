@@ -20,7 +20,7 @@ use hearthdb_state::value_log::ValueDirectory;
 use hearthdb_storage::log::LogStore;
 use hearthdb_storage::log::in_flight_sync::StallDetector;
 use openraft::async_runtime::WatchReceiver;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 use tracing::Span;
 use tracing::field::Empty;
@@ -77,6 +77,8 @@ pub(crate) struct ProposerParts {
     pub(crate) stall: StallDetector,
     pub(crate) clock: Arc<Clock>,
     pub(crate) tracer: Option<Arc<Tracer>>,
+    /// Takes a reason to stop the node.
+    pub(crate) failure: watch::Sender<Option<String>>,
 }
 
 impl Proposer {
@@ -92,6 +94,7 @@ impl Proposer {
             stall,
             clock,
             tracer,
+            failure,
         } = parts;
         let batcher = ProposalBatcher::new(
             raft.clone(),
@@ -99,8 +102,8 @@ impl Proposer {
             Arc::clone(&metrics),
             Arc::clone(&capacity),
             stall.clone(),
-            limits.proposals_max,
-            limits.request_timeout,
+            &limits,
+            failure,
         );
         Arc::new(Self {
             expiry_gate: Arc::new(ExpiryGate::new()),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearthdb_monitoring::supervisor::essential;
 use hearthdb_monitoring::traces::{self, TraceContext};
 use hearthdb_state::command::Command;
 use hearthdb_state::types::member::Member;
@@ -300,13 +301,14 @@ pub(super) fn watch_leadership(
     raft: &Raft,
     gauges: &RaftGauges,
     last_term: u64,
+    failure: watch::Sender<Option<String>>,
 ) -> (watch::Receiver<Leadership>, JoinHandle<()>) {
     let (sender, receiver) = watch::channel(Leadership::default());
     let mut metrics = raft.server_metrics();
     let own_id = *raft.node_id();
     let (elections, leader_changes) = (gauges.elections.clone(), gauges.leader_changes.clone());
     let mut last_campaign_term = last_term;
-    let task = tokio::spawn(async move {
+    let task = async move {
         loop {
             let current = metrics.borrow_watched().clone();
             // A candidate votes for itself in a new term.
@@ -350,8 +352,8 @@ pub(super) fn watch_leadership(
                 return;
             }
         }
-    });
-    (receiver, task)
+    };
+    (receiver, tokio::spawn(essential("leadership", failure, task)))
 }
 
 #[cfg(test)]

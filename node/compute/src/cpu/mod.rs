@@ -111,10 +111,14 @@ impl Cpu {
         let workers = Arc::new(workers.context(NO_THREADS)?);
         let pool = Arc::new(Pool::new(config.pool, metrics.endpoint("cpu")));
         if config.pool.size > 0 {
-            let sampler = new_sampler()?;
+            let mut sampler = new_sampler()?;
+            let supervisor = metrics.supervisor.clone();
             let (workers, pool) = (workers.clone(), pool.clone());
             let producer = thread::Builder::new().name("cpu-producer".to_owned());
-            producer.spawn(move || produce(&pool, &workers, sampler)).context(NO_THREADS)?;
+            let run = move || {
+                supervisor.run_blocking("cpu producer", || produce(&pool, &workers, &mut sampler))
+            };
+            producer.spawn(run).context(NO_THREADS)?;
         }
         Ok(Self { workers, pool, inline_samplers: create_inline_samplers()? })
     }
@@ -212,7 +216,7 @@ fn to_cpu_error(error: JobError) -> CpuError {
 }
 
 /// Refills the pool in small batches while the workers are idle, until the pool is closed.
-fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, mut sampler: Sampler) {
+fn produce(pool: &Pool<u32>, workers: &Workers<Sampler>, sampler: &mut Sampler) {
     if let Err(error) = hearthdb_sys::lower_thread_priority(PRODUCER_NICENESS) {
         tracing::debug!(%error, "cannot lower the priority of the producer");
     }

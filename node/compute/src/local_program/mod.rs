@@ -93,7 +93,9 @@ impl LocalProgram {
         };
         let (shared, owner) = (Arc::new(shared), Arc::new(()));
         if precompute_limit > 0 {
-            tokio::spawn(precompute::produce(shared.clone(), Arc::downgrade(&owner)));
+            let input = (shared.clone(), Arc::downgrade(&owner));
+            let start = |(shared, owners)| precompute::produce(shared, owners);
+            tokio::spawn(metrics.supervisor.restarting("local program producer", input, start));
         }
         Ok(Self { shared, _owner: owner })
     }

@@ -64,6 +64,13 @@ pub(crate) enum BackupDirectory {
     S3(Location),
 }
 
+/// A backup that is completely stored.
+pub(super) struct Stored {
+    pub(super) bytes: u64,
+    /// An error if the backup could not be read back. It is probably intact.
+    pub(super) verification: anyhow::Result<()>,
+}
+
 impl fmt::Display for BackupDirectory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -116,7 +123,7 @@ impl BackupDirectory {
     pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
         let mut entries = match self {
             #[cfg(feature = "s3")]
-            Self::S3(location) => location.list().await?,
+            Self::S3(location) => location.list_starting_with(prefix).await?,
             Self::Local(path) => match list_directory(path) {
                 // The first backup creates the directory.
                 Err(error) if error.kind() == std::io::ErrorKind::NotFound => Vec::new(),
@@ -128,12 +135,13 @@ impl BackupDirectory {
     }
 
     /// Writes `backup` under `name` and verifies it. Fails if this would leave a local disk low.
+    /// After an error, no intact backup is stored.
     pub(super) async fn save(
         &self,
         name: &str,
         backup: Backup,
         disk_free_min: u64,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Stored> {
         let directory = match self {
             #[cfg(feature = "s3")]
             Self::S3(location) => return s3::save(backup, &location.join(name)).await,
@@ -152,7 +160,11 @@ impl BackupDirectory {
              about {size} and must leave {reserve}. Free disk space, or delete older backups and \
              lower backup.keep"
         );
-        Ok(backup.save(directory.join(name)).await?)
+        let path = directory.join(name);
+        backup.save(path.clone()).await?;
+        // The size is only displayed, and the next listing has it too.
+        let bytes = std::fs::metadata(path).map_or(0, |metadata| metadata.len());
+        Ok(Stored { bytes, verification: Ok(()) })
     }
 
     /// Deletes the backup `name`. Succeeds if another node has already deleted it.

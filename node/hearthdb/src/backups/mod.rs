@@ -9,6 +9,10 @@
 //! **Names.** Files are named `hearth-CLUSTER-TIME-NODE.backup`, so a directory can be shared. A
 //! node deletes only its own cluster's backups, and only after verifying a new one.
 //!
+//! **A backup counts once it is stored.** Credentials may lack the permission to list or to delete.
+//! A failure of pruning is therefore a warning, and without a listing, a node goes by the newest
+//! backup that it knows of.
+//!
 //! **Clocks.** A backup's age comes from its file's modification time. A time in the future means
 //! that a clock was wrong. Such a backup counts as the oldest and is deleted first.
 
@@ -23,13 +27,14 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use bytes::Bytes;
 use hearthdb_monitoring::metrics::gauge;
+use hearthdb_monitoring::supervisor::Supervisor;
 use hearthdb_raft::RaftStore;
 use hearthdb_s3::listing::{PREFIX, SUFFIX};
 use hearthdb_server::audit;
 use hearthdb_server::status::backups::{BackupTracker, unix_seconds};
 use prometheus::{IntGauge, PullingGauge, Registry};
 
-use crate::backups::location::{BackupDirectory, BackupLocation};
+use crate::backups::location::{BackupDirectory, BackupLocation, Stored};
 
 /// Bounds on the period between checks for a due backup, which is otherwise a tenth of the backup
 /// interval.
@@ -75,8 +80,8 @@ impl BackupMetrics {
         )?;
         pull(
             "hearth_backup_failing",
-            "1 if this node's last scheduled backup failed, or was skipped for lack of disk space. \
-             The cause is in its log.",
+            "1 if this node's last scheduled backup failed, could not be read back, or was skipped \
+             for lack of disk space. The cause is in its log.",
             |tracker| tracker.report.lock().is_failing.into(),
         )?;
         pull(
@@ -116,53 +121,70 @@ pub(crate) async fn run_schedule(
     directory: BackupDirectory,
     store: Arc<RaftStore>,
     metrics: BackupMetrics,
+    supervisor: Supervisor,
+) {
+    let run = || follow_schedule(&schedule, &directory, &store, &metrics);
+    while supervisor.must_restart("backup schedule", run()).await {
+        metrics.set_failing(true);
+    }
+}
+
+async fn follow_schedule(
+    schedule: &BackupSchedule,
+    directory: &BackupDirectory,
+    store: &RaftStore,
+    metrics: &BackupMetrics,
 ) {
     let identity = store.identity();
     let prefix = format!("{PREFIX}{:08x}-", identity.cluster_id >> 96);
     #[allow(irrefutable_let_patterns, reason = "without the feature s3")]
-    if let BackupDirectory::Local(directory) = &directory {
+    if let BackupDirectory::Local(directory) = directory {
         remove_unfinished(directory, &prefix, &identity.name);
     }
     let own_suffix = format!("-{}{SUFFIX}", identity.name);
     let mut tick =
         tokio::time::interval((schedule.interval / 10).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut newest = None;
     loop {
         tick.tick().await;
-        let listed = schedule.list_backups(&directory, &prefix).await;
-        let newest = listed.as_ref().ok().and_then(|backups| backups.last());
-        if listed.is_ok() {
-            metrics.record(newest);
+        // Pruning reports a failure of the listing, once for each backup.
+        if let Ok(mut backups) = schedule.list_backups(directory, &prefix).await {
+            newest = backups.pop();
+            metrics.record(newest.as_ref());
         }
-        let is_own = newest.is_some_and(|newest| newest.name.ends_with(&own_suffix));
-        let written_at = newest.and_then(|newest| newest.modified);
-        if written_at.is_some_and(|time| time.elapsed().unwrap_or_default() < schedule.interval) {
-            // This node's own backup may exist even though verification or pruning failed.
+        let is_own = newest.as_ref().is_some_and(|newest| newest.name.ends_with(&own_suffix));
+        let written_at = newest.as_ref().and_then(|newest| newest.modified);
+        // A time that the clock has since been set back behind must not delay the next backup.
+        let distance = |time: SystemTime| time.elapsed().unwrap_or_else(|ahead| ahead.duration());
+        if written_at.is_some_and(|time| distance(time) < schedule.interval) {
+            // This node's own backup may exist even though its verification failed.
             if !is_own {
                 metrics.set_failing(false);
             }
             continue;
         }
-        if !is_backup_writer(&store).await {
+        if !is_backup_writer(store).await {
             metrics.set_failing(false);
             continue;
         }
-        let written = match listed {
-            Ok(_) => write_backup(&schedule, &directory, &prefix, &store).await,
-            // Without a listing, every tick would write a backup that is never pruned.
-            Err(error) => Err(error),
-        };
+        let written = write_backup(schedule, directory, &prefix, store).await;
         audit::record_internal("scheduled backup", &directory.to_string(), written.is_ok());
-        match written {
-            Ok(newest) => {
-                metrics.record(Some(&newest));
-                metrics.set_failing(false);
-                tracing::info!(file = newest.name, bytes = newest.bytes, "wrote a backup");
+        let verified = written.and_then(|(name, Stored { bytes, verification })| {
+            let backup = BackupFile { modified: Some(SystemTime::now()), name, bytes };
+            newest = Some(backup.clone());
+            metrics.record(Some(&backup));
+            verification.map(|()| backup)
+        });
+        metrics.set_failing(verified.is_err());
+        match verified {
+            Ok(BackupFile { name, bytes, .. }) => {
+                if let Err(error) = schedule.prune(directory, &prefix, &name).await {
+                    tracing::warn!("the backups beyond backup.keep were not deleted: {error:#}");
+                }
+                tracing::info!(file = name, bytes, "wrote a backup");
             }
-            Err(error) => {
-                metrics.set_failing(true);
-                tracing::error!("the scheduled backup failed: {error:#}");
-            }
+            Err(error) => tracing::error!("the scheduled backup failed: {error:#}"),
         }
     }
 }
@@ -199,32 +221,33 @@ pub(crate) fn unavailable_reason(store: &RaftStore) -> String {
     store.status().quarantine.map_or_default(|cause| cause.to_string())
 }
 
+/// Returns the name of the new backup, and the result of storing it.
 async fn write_backup(
     schedule: &BackupSchedule,
     directory: &BackupDirectory,
     prefix: &str,
     store: &RaftStore,
-) -> anyhow::Result<BackupFile> {
+) -> anyhow::Result<(String, Stored)> {
     let backup = store.backup(store.linearizable_view().await?);
     let time = SystemTime::UNIX_EPOCH + Duration::from_millis(backup.header.taken_ms());
     let time = humantime::format_rfc3339_seconds(time).to_string().replace(['-', ':'], "");
     let name = format!("{prefix}{time}-{}{SUFFIX}", store.identity().name);
-    directory.save(&name, backup, schedule.disk_free_min).await?;
-    schedule.rotate(directory, prefix, &name).await
+    let stored = directory.save(&name, backup, schedule.disk_free_min).await?;
+    Ok((name, stored))
 }
 
 impl BackupSchedule {
-    /// Deletes a cluster's oldest backups beyond `keep`, and returns the entry of `verified`.
+    /// Deletes a cluster's oldest backups beyond `keep`.
     ///
     /// Only backups older than `verified` are deleted. Otherwise two nodes could delete each
     /// other's new backup.
-    async fn rotate(
+    async fn prune(
         &self,
         directory: &BackupDirectory,
         prefix: &str,
         verified: &str,
-    ) -> anyhow::Result<BackupFile> {
-        let mut backups = self.list_backups(directory, prefix).await?;
+    ) -> anyhow::Result<()> {
+        let backups = self.list_backups(directory, prefix).await?;
         let position = backups.iter().position(|backup| backup.name == verified);
         let position =
             position.with_context(|| format!("{verified} is missing from {directory}"))?;
@@ -232,7 +255,7 @@ impl BackupSchedule {
         for old in &backups[..position.min(backups.len().saturating_sub(self.keep))] {
             result = result.and(directory.delete(&old.name).await);
         }
-        result.map(|()| backups.swap_remove(position))
+        result
     }
 
     /// Lists a cluster's backups, oldest first.
@@ -327,14 +350,8 @@ mod tests {
             (9, &[("4", 0), ("3", 1)], &["3", "4"]),
         ] {
             let (directory, schedule) = schedule(keep, files);
-            assert_eq!(
-                schedule
-                    .rotate(&schedule.directory.directory().unwrap(), "hearth-1-", &name("3"))
-                    .await
-                    .unwrap()
-                    .name,
-                name("3")
-            );
+            let location = schedule.directory.directory().unwrap();
+            schedule.prune(&location, "hearth-1-", &name("3")).await.unwrap();
             let mut names: Vec<_> = fs::read_dir(directory.path())
                 .unwrap()
                 .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -9,6 +9,8 @@ use hearthdb_server::chunk_writer::ChunkWriter;
 use hearthdb_storage::backup::{Backup, BackupError, BackupReader};
 use tokio::runtime::Handle;
 
+use crate::backups::location::Stored;
+
 /// Reads a download on a thread that may block.
 pub(crate) struct DownloadReader {
     download: Download,
@@ -37,13 +39,15 @@ impl Read for DownloadReader {
 
 /// Uploads `backup`, then downloads and verifies it. A corrupt object is deleted. An object that
 /// cannot be downloaded is kept, because it is probably intact and is the newest backup.
-pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()> {
+pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<Stored> {
+    let mut bytes = 0;
     let (header, mut upload) = (backup.header.clone(), object.start_upload().await?);
     let uploaded = async {
         let (writer, mut chunks) = ChunkWriter::new();
         let written = backup.write(writer);
         while let Some(chunk) = chunks.recv().await {
             upload.write(&chunk).await?;
+            bytes += chunk.len() as u64;
         }
         written.await?;
         anyhow::Ok(upload.finish().await?)
@@ -68,12 +72,13 @@ pub(super) async fn save(backup: Backup, object: &Location) -> anyhow::Result<()
         tokio::task::spawn_blocking(verify).await?
     };
     let Err(error) = verified.await else {
-        return Ok(());
+        return Ok(Stored { bytes, verification: Ok(()) });
     };
     let is_download_error = error.is::<hearthdb_s3::Error>()
         || matches!(error.downcast_ref(), Some(BackupError::Io { .. }));
     if is_download_error {
-        return Err(error.context(format!("{object} was uploaded but is not verified")));
+        let error = error.context(format!("{object} was uploaded but is not verified"));
+        return Ok(Stored { bytes, verification: Err(error) });
     }
     if let Err(error) = object.delete().await {
         tracing::warn!("{error}");

@@ -15,6 +15,7 @@
 pub(crate) mod builder;
 mod checks;
 pub(crate) mod descriptors;
+pub(crate) mod early_log;
 pub(crate) mod error;
 mod etcd_flags;
 mod file;

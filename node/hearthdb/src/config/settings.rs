@@ -47,7 +47,7 @@ pub(super) const SECTIONS: [&str; 14] = [
 /// The default of `app.listen`.
 pub(crate) const DEFAULT_APP_LISTEN: &str = "127.0.0.1:8000";
 /// The default name of a node that bootstraps a cluster.
-const DEFAULT_NAME: &str = "n1";
+pub(super) const DEFAULT_NAME: &str = "n1";
 
 /// Returns a key's environment variable.
 pub(super) fn variable_name(key: &str) -> String {

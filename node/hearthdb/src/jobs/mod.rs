@@ -86,14 +86,24 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    pub(crate) fn prepare(
-        JobDeclarations { mut singletons, mut workers, schedules }: JobDeclarations,
-        node: &NodeState,
+    /// Checks the declarations, which needs no node.
+    pub(crate) fn validate(
+        JobDeclarations { singletons, workers, schedules }: JobDeclarations,
         options: &NodeOptions,
     ) -> anyhow::Result<Self> {
         singleton::validate(&singletons)?;
         worker::validate(&workers)?;
         let schedules = ScheduleRunner::prepare(schedules, &options.store.clock_shift)?;
+        Ok(Self { singletons, workers, schedules, build: 0 })
+    }
+
+    pub(crate) fn prepare(
+        declarations: JobDeclarations,
+        node: &NodeState,
+        options: &NodeOptions,
+    ) -> anyhow::Result<Self> {
+        let Self { mut singletons, mut workers, schedules, .. } =
+            Self::validate(declarations, options)?;
         // Such a node does not know the jobs of its application.
         if !options.is_store_only {
             node.hosted.jobs.declare(DeclaredJobs {
@@ -118,11 +128,25 @@ impl Jobs {
 
     /// Spawns the tasks of the jobs, which end when the node stops.
     pub(crate) fn spawn(self, host: &JobHost) -> Vec<JoinHandle<()>> {
-        let mut tasks = vec![tokio::spawn(schedule::cursor::supervise(host.clone()))];
-        let run_worker = |worker: Worker| tokio::spawn(worker.run(host.clone(), self.build));
-        tasks.extend(self.workers.into_iter().map(run_worker));
-        tasks.extend(self.schedules.into_iter().map(|job| tokio::spawn(job.run(host.clone()))));
-        tasks.extend(self.singletons.into_iter().map(|job| tokio::spawn(job.run(host.clone()))));
+        let supervisor = &host.node.supervisor;
+        let status =
+            supervisor.restarting("schedule status", host.clone(), schedule::cursor::supervise);
+        let mut tasks = vec![tokio::spawn(status)];
+        let build = self.build;
+        for worker in self.workers {
+            let start = move |host| worker.clone().run(host, build);
+            tasks.push(tokio::spawn(supervisor.restarting("queue worker", host.clone(), start)));
+        }
+        for mut schedule in self.schedules {
+            let host = host.clone();
+            tasks.push(tokio::spawn(async move {
+                while host.node.supervisor.must_restart("schedule", schedule.run(&host)).await {}
+            }));
+        }
+        for singleton in self.singletons {
+            let start = move |host| singleton.clone().run(host);
+            tasks.push(tokio::spawn(supervisor.restarting("singleton", host.clone(), start)));
+        }
         tasks
     }
 }

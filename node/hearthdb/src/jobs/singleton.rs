@@ -25,6 +25,7 @@ const BACKOFF_MS_MAX: u64 = 600_000;
 type Start = dyn Fn(Store) -> BoxFuture<'static, hearthdb_store::Result<()>> + Send + Sync;
 
 /// The arguments of [`App::singleton`](crate::App::singleton).
+#[derive(Clone)]
 pub(crate) struct Singleton {
     pub(crate) lock: String,
     pub(crate) start: Arc<Start>,

@@ -11,6 +11,7 @@ use crate::backups::BackupSchedule;
 use crate::backups::location::{BackupDirectory, BackupLocation};
 use crate::config::descriptors;
 use crate::config::options::NodeOptions;
+use crate::jobs::{JobDeclarations, Jobs};
 
 /// Performs the startup checks without changing anything. Addresses and a data directory
 /// that are in use are accepted, because the node itself may be running.
@@ -20,6 +21,7 @@ use crate::config::options::NodeOptions;
 /// warnings about certificates.
 pub(crate) fn run(
     options: &NodeOptions,
+    jobs: JobDeclarations,
     client_certs: &[std::path::PathBuf],
 ) -> anyhow::Result<Vec<String>> {
     descriptors::available(options.admin_listen.as_deref())?;
@@ -42,6 +44,12 @@ pub(crate) fn run(
             .map_err(|source| LogError::Dir { path: path.clone(), source })?;
     }
     backup_directory(options)?;
+    if let Some(backup) = &options.bootstrap_backup {
+        backup.directory().context("bootstrap_backup")?;
+    }
+    if !options.is_store_only {
+        Jobs::validate(jobs, options)?;
+    }
     let warnings = Security::load(&options.security)?.check(client_certs)?;
     if !options.is_compute_only {
         RaftStore::validate_options(&options.store)?;

@@ -36,7 +36,6 @@ use hearthdb_server::status::backups::BackupTracker;
 use hearthdb_server::status::cluster_state;
 use hearthdb_storage::disk::data_dir::stored_name;
 use prometheus::{IntGauge, Opts, Registry};
-use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::signal::unix::Signal;
@@ -67,8 +66,8 @@ pub(crate) struct Host {
     pub(crate) recent_logs: Arc<RecentLogs>,
     /// Requests to reload the credentials.
     pub(crate) hangup: Option<Signal>,
-    /// Reports the node's state to its supervisor.
-    pub(crate) notify: fn(&[NotifyState<'_>]),
+    /// Reports the node's state to its service manager, in the format of sd_notify(3).
+    pub(crate) notify: fn(&str),
 }
 
 /// Returns the registry of a node, with the metrics of the process.
@@ -103,7 +102,7 @@ pub(crate) struct Serving {
     /// Tells `tasks` to finish.
     stop: watch::Sender<bool>,
     tasks: Vec<JoinHandle<()>>,
-    notify: fn(&[NotifyState<'_>]),
+    notify: fn(&str),
 }
 
 /// Binds the ports, starts the setup of the application, and starts serving.
@@ -152,7 +151,7 @@ pub(crate) async fn serve(
         );
         state.hosted.health.set_state(ApplicationState::StoreOnly);
     } else if app.has_code() {
-        tokio::spawn(watchdog::run(Arc::clone(&state)));
+        tokio::spawn(state.supervisor.restarting("watchdog", Arc::clone(&state), watchdog::run));
     }
     // Alerts take the youngest backup of any node, so one without a store must report none.
     let registry = if options.is_compute_only { &Registry::new() } else { &host.registry };
@@ -178,7 +177,9 @@ pub(crate) async fn serve(
         &security,
         &stopped,
     )?);
-    tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, host.hangup.take()));
+    let hangup = host.hangup.take();
+    let supervisor = state.supervisor.clone();
+    tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, hangup, supervisor));
     tracing::info!(version = program.version, http = %http_address, "{} is starting", program.name);
     let notify = host.notify;
     Ok(Serving {
@@ -223,7 +224,7 @@ impl Serving {
         let Self { ref state, ref context, ref options, ref security, ref stop, notify, .. } = self;
         let application = &mut self.application;
         if options.is_compute_only {
-            notify(&[NotifyState::Ready, NotifyState::Status("compute only")]);
+            notify("READY=1\nSTATUS=compute only");
         }
         let open = |it| open_store(options, self.http_address, security, state, notify, it);
         let mut opening = FuturesUnordered::from_iter(peer_listener.map(open));
@@ -237,13 +238,14 @@ impl Serving {
                 Some(opened) = opening.next() => {
                     let store = store.insert(Arc::new(opened.map_err(NodeError::of_open)?));
                     publish_store(state, Arc::clone(&context.scheduler), store, options, notify)?;
-                    let node = Arc::clone(state);
-                    let raft = Arc::clone(store);
-                    let stopped = stop.subscribe();
-                    let run = async move { cluster_state::run(&node.cluster_state, &raft, stopped).await };
-                    self.tasks.push(tokio::spawn(run));
+                    let input = (Arc::clone(state), Arc::clone(store), stop.subscribe());
+                    let task = state.supervisor.restarting("cluster state", input, |(node, raft, stopped)| async move {
+                        cluster_state::run(&node.cluster_state, &raft, stopped).await;
+                    });
+                    self.tasks.push(tokio::spawn(task));
                     if let Some((schedule, (to, metrics))) = schedule.take().zip(backups.take()) {
-                        let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics);
+                        let supervisor = state.supervisor.clone();
+                        let task = backups::run_schedule(schedule, to, Arc::clone(store), metrics, supervisor);
                         self.backup_task = Some(tokio::spawn(task));
                     }
                 }
@@ -302,10 +304,12 @@ impl Stopping {
         let Serving {
             state, context, options, stop, tasks, backup_task, application, notify, ..
         } = self.node;
-        notify(&[NotifyState::Stopping]);
         state.stopping.store(true, Ordering::Relaxed);
         let hooks = options.shutdown_timeout * u32::from(!application.shutdown_hooks.is_empty());
         let stop_max = options.shutdown_duration_max().saturating_add(hooks);
+        // The service manager then waits, even if its own timeout is shorter.
+        let timeout_us = u64::try_from(stop_max.as_micros()).unwrap_or(u64::MAX);
+        notify(&format!("STOPPING=1\nSTATUS=stopping\nEXTEND_TIMEOUT_USEC={timeout_us}"));
         tracing::info!(?stop_max, "stopping");
         if self.failure.is_none() {
             // Before the delay, so that voters that stop together still see each other.

@@ -16,7 +16,6 @@ use hearthdb_server::status::{search_indexes, table_scans};
 use hearthdb_server::transactions::scheduler::{Scheduler, turns};
 use hearthdb_storage::disk::data_dir::stored_name;
 use prometheus::{IntGauge, Opts};
-use sd_notify::NotifyState;
 use tokio::net::TcpListener;
 
 use crate::backups;
@@ -30,7 +29,7 @@ pub(super) async fn open_store(
     http_address: SocketAddr,
     security: &Security,
     state: &NodeState,
-    notify: fn(&[NotifyState<'_>]),
+    notify: fn(&str),
     peer_listener: TcpListener,
 ) -> anyhow::Result<RaftStore> {
     let http_advertise = options.http_advertise.clone();
@@ -43,8 +42,7 @@ pub(super) async fn open_store(
     // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
     // command.
     if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
-        let status = NotifyState::Status("waiting to bootstrap or join a cluster");
-        notify(&[NotifyState::Ready, status]);
+        notify("READY=1\nSTATUS=waiting to bootstrap or join a cluster");
     }
     if let Some(backup) = &options.bootstrap_backup
         && RaftStore::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
@@ -65,7 +63,7 @@ pub(super) fn publish_store(
     scheduler: Arc<Scheduler>,
     store: &Arc<RaftStore>,
     options: &NodeOptions,
-    notify: fn(&[NotifyState<'_>]),
+    notify: fn(&str),
 ) -> anyhow::Result<()> {
     let cluster_id = format!("{:032x}", store.identity().cluster_id);
     let info =
@@ -132,6 +130,6 @@ pub(super) fn publish_store(
         }
     });
     tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
-    notify(&[NotifyState::Ready, NotifyState::Status(&format!("member of cluster {cluster_id}"))]);
+    notify(&format!("READY=1\nSTATUS=member of cluster {cluster_id}"));
     Ok(())
 }

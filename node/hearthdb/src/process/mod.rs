@@ -1,26 +1,29 @@
 //! The process of [`App::main`]: its command line, signals, log and exit status.
 
+mod exit;
 mod reaper;
+mod systemd;
 
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use hearthdb_monitoring::logs;
+use futures_util::FutureExt;
+use hearthdb_monitoring::logs::{self, LogGuard};
 use hearthdb_server::runtime;
 use rustix::fs::Mode;
-use sd_notify::NotifyState;
 use tokio::runtime::Handle;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::app::App;
 use crate::command_line::{self, Action};
-use crate::config::descriptors;
 use crate::config::options::NodeOptions;
+use crate::config::{descriptors, early_log};
 use crate::dev;
-use crate::error::format_error_chain;
+use crate::error::{NodeError, format_error_chain};
 use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT, recovery};
+use crate::process::exit::NodeLog;
 
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
 /// that signal.
@@ -47,21 +50,24 @@ impl App {
 
 fn main(app: App) -> ExitCode {
     let program = app.program;
-    let print_error = |message: &str| {
-        // If stderr is closed, there is nowhere to report the failure.
-        let _ = writeln!(io::stderr(), "{}: {message}", program.name);
+    let print_error = |message: &str| exit::print_error(program.name, message);
+    let fail_to_start = |config, reason: &str| {
+        NodeLog { program: program.name, config, guard: None }.close_with_error(reason);
     };
     let action = match command_line::load(&program, std::env::args_os()) {
         Ok(action) => action,
         Err(error) => {
-            print_error(&error.to_string());
+            let args = Vec::from_iter(std::env::args_os().skip(1));
+            let config = early_log::find(program.name, &args, |name| std::env::var_os(name));
+            fail_to_start(config, &error.to_string());
             return ExitCode::from(2);
         }
     };
     // Otherwise, each node of `dev` would report this, and `--check-config` would not.
     let is_store_only = matches!(&action, Action::Node(options) if options.is_store_only);
     if !is_store_only && let Err(error) = app.schema.validate() {
-        print_error(&error.to_string());
+        let config = if let Action::Node(options) = action { Some(options.log) } else { None };
+        fail_to_start(config, &error.to_string());
         return ExitCode::FAILURE;
     }
     let result = match action {
@@ -72,13 +78,12 @@ fn main(app: App) -> ExitCode {
         Action::Man { directory } => command_line::write_man_pages(&program, &directory)
             .map(|()| ExitCode::SUCCESS)
             .with_context(|| format!("cannot write to {}", directory.display())),
-        Action::CheckConfig(options, clients) => {
-            node::check::run(&options, &clients).and_then(|found| {
+        Action::CheckConfig(options, clients) => node::check::run(&options, app.jobs, &clients)
+            .and_then(|found| {
                 let warnings = found.iter().map(String::as_str).chain(options.warnings());
                 warnings.for_each(|warning| print_error(&format!("warning: {warning}")));
                 print("the configuration is valid\n")
-            })
-        }
+            }),
         Action::Dev(options) => {
             run(dev::run(options, program.has_listener(), app.dev.unwrap_or(|_| Ok(()))))
         }
@@ -86,7 +91,7 @@ fn main(app: App) -> ExitCode {
         Action::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
         Action::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
         Action::Node(options) => runtime::new("application").map_err(Into::into).and_then(|it| {
-            let result = run(run_node(app, *options, it.handle().clone()));
+            let result = run(run_node(app, *options, it.handle().clone()).map(Ok));
             it.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             result
         }),
@@ -102,8 +107,7 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
         Handle::try_current().is_err(),
         "App::main creates its own runtimes. Remove #[tokio::main], or use App::start"
     );
-    // Make data and logs accessible only to this user, regardless of the inherited umask.
-    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+    restrict_new_files();
     let runtime = runtime::new("node")?;
     let result = runtime.block_on(async {
         tokio::select! {
@@ -116,13 +120,46 @@ fn run<T>(task: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
     result
 }
 
-/// Runs a node. Returns success after SIGTERM or SIGINT, and an error if the node fails. A SIGINT
-/// during shutdown terminates the process immediately.
-async fn run_node(
+/// Makes data and logs accessible only to this user, regardless of the inherited umask.
+fn restrict_new_files() {
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
+}
+
+/// How a node that had started has ended.
+#[derive(Default)]
+struct Ended {
+    failure: Option<NodeError>,
+    /// The disk is stalled, so dropping the runtime would block.
+    is_store_open: bool,
+}
+
+/// Runs a node, and reports why it has failed. Returns success after SIGTERM or SIGINT.
+async fn run_node(app: App, options: NodeOptions, application: Handle) -> ExitCode {
+    let config = Some(options.log.clone());
+    let mut log = NodeLog { program: app.program.name, config, guard: None };
+    let ended = serve(app, options, application, &mut log.guard).await;
+    let (error, is_store_open) = match ended {
+        Ok(Ended { failure, is_store_open }) => (failure.map(anyhow::Error::from), is_store_open),
+        Err(error) => (Some(error), false),
+    };
+    match &error {
+        Some(error) => log.close_with_error(&format_error_chain(error)),
+        None => drop(log),
+    }
+    if is_store_open {
+        std::process::exit(1);
+    }
+    error.map_or(ExitCode::SUCCESS, |_| ExitCode::FAILURE)
+}
+
+/// Opens the log, and serves until a signal or a failure. A SIGINT during shutdown terminates the
+/// process immediately.
+async fn serve(
     app: App,
     mut options: NodeOptions,
     application: Handle,
-) -> anyhow::Result<ExitCode> {
+    log_guard: &mut Option<LogGuard>,
+) -> anyhow::Result<Ended> {
     // Install signal handlers first, so that these signals cannot kill a starting node, and because
     // PID 1 of a container loses any signal that arrives before it has a handler.
     ignore_harmless_signals()?;
@@ -133,7 +170,7 @@ async fn run_node(
         Some(_) => Some(Box::new(crate::trace_layer())),
         _ => None,
     };
-    let log_guard = logs::init(&options.log, trace_layer)?;
+    let log_guard = log_guard.insert(logs::init(&options.log, trace_layer)?);
     descriptors::apply_budget(&mut options, descriptors::raise_limit())?;
     let registry = node::new_registry(&options)?;
     log_guard.register_metrics(&registry)?;
@@ -145,31 +182,23 @@ async fn run_node(
         registry,
         recent_logs: log_guard.recent_logs(),
         hangup: Some(signal(SignalKind::hangup())?),
-        notify: notify_systemd,
+        notify: systemd::notify,
     };
     let serving = tokio::select! {
         serving = node::serve(app, options, host) => serving?,
-        () = shutdown_signal(&mut interrupt, &mut terminate) => return Ok(ExitCode::SUCCESS),
+        () = shutdown_signal(&mut interrupt, &mut terminate) => return Ok(Ended::default()),
     };
     let stopping = serving.run_until(shutdown_signal(&mut interrupt, &mut terminate)).await?;
     exit_on_interrupt();
     let failure = stopping.failure.clone();
-    if let Err(error) = stopping.finish().await {
+    let closed = stopping.finish().await;
+    if let Err(error) = &closed {
         tracing::error!(
             %error,
             "exiting without closing the store; the next start will recover from the log"
         );
-        drop(log_guard);
-        std::process::exit(1);
     }
-    failure.map_or(Ok(ExitCode::SUCCESS), |error| Err(error.into()))
-}
-
-/// Reports the node's state to systemd, if it runs under systemd.
-fn notify_systemd(state: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(state) {
-        tracing::warn!(%error, "failed to notify the service manager");
-    }
+    Ok(Ended { failure, is_store_open: closed.is_err() })
 }
 
 /// Makes the log directory inaccessible to other users, unless it also contains other files, as

@@ -158,7 +158,7 @@ impl BackfillTask {
         let is_stale = !self.node.hosted.health.wait_for_admission().await
             || tokio::select! {
                 is_stale = guard.wait_until_stale(unit) => is_stale,
-                () = self.make_passes() => false,
+                () = self.supervise_passes() => false,
             };
         if is_stale {
             self.cancel();
@@ -170,6 +170,11 @@ impl BackfillTask {
             // The setup may have been aborted.
             let _ = first_pass.send(());
         }
+    }
+
+    async fn supervise_passes(&mut self) {
+        let supervisor = self.node.supervisor.clone();
+        while supervisor.must_restart("backfill", self.make_passes()).await {}
     }
 
     async fn make_passes(&mut self) {

@@ -86,7 +86,7 @@ impl ReleaseGuard {
         if has_release {
             share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
-            tokio::spawn(guard.clone().request_admission(identity, !app.schema.is_empty()));
+            guard.spawn_admission(node, identity, !app.schema.is_empty());
         }
         guard
     }
@@ -98,7 +98,7 @@ impl ReleaseGuard {
             identity.all_declarations = Some(fingerprint::of_declarations(schema));
             share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
-            tokio::spawn(self.clone().request_admission(identity.clone(), !schema.is_empty()));
+            self.spawn_admission(node, identity.clone(), !schema.is_empty());
         }
     }
 
@@ -112,6 +112,11 @@ impl ReleaseGuard {
 
     pub(super) fn owns_catalog(&self, history: &History) -> bool {
         self.is_forced || history.owns_catalog(&self.identity())
+    }
+
+    fn spawn_admission(&self, node: &NodeState, identity: Identity, has_tables: bool) {
+        let start = move |guard: Self| guard.request_admission(identity.clone(), has_tables);
+        tokio::spawn(node.supervisor.restarting("release admission", self.clone(), start));
     }
 
     async fn request_admission(self, identity: Identity, has_tables: bool) {

@@ -69,7 +69,10 @@ impl Builds {
     pub(super) async fn start(mut self) {
         if !self.indexes.is_empty() {
             self.wait().await;
-            tokio::spawn(self.maintain());
+            let supervisor = self.node.supervisor.clone();
+            tokio::spawn(async move {
+                while supervisor.must_restart("index declarations", self.maintain()).await {}
+            });
         }
     }
 
@@ -95,7 +98,7 @@ impl Builds {
     }
 
     /// Declares them after a drop. The node stays ready, or else all would stop serving.
-    async fn maintain(mut self) {
+    async fn maintain(&mut self) {
         while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
             for index in &mut self.indexes {
                 index.advance(&self.node, &self.rows, store).await;

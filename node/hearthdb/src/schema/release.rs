@@ -141,6 +141,10 @@ impl Release {
 
     /// Records the release, keeps it counting while it runs here, and reports when it becomes stale.
     pub(super) async fn maintain(self, node: &NodeState) {
+        while node.supervisor.must_restart("release record", self.follow(node)).await {}
+    }
+
+    async fn follow(&self, node: &NodeState) {
         if !node.hosted.health.wait_for_admission().await {
             return;
         }

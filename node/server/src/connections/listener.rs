@@ -72,14 +72,30 @@ async fn serve(
     limit: ConnectionLimit,
     mut stop: watch::Receiver<bool>,
 ) {
-    let (permits, connections_max) = (limit.permits, limit.connections_max);
-    let pause_detector = PauseDetector::spawn();
-    let mut queue = AcceptQueue {
-        listener,
-        pause_detector: Arc::clone(&pause_detector),
-        earliest_arrival: Instant::now(),
-    };
+    let supervisor = &server.node.supervisor;
+    let pause_detector = PauseDetector::spawn(supervisor);
+    let mut queue = AcceptQueue { listener, pause_detector, earliest_arrival: Instant::now() };
     let graceful = GracefulShutdown::new();
+    loop {
+        let task = accept_connections(&mut queue, &server, &limit, &graceful, &mut stop);
+        if !supervisor.must_restart("client listener", task).await {
+            break;
+        }
+    }
+    drop(queue);
+    graceful.shutdown().await;
+}
+
+async fn accept_connections(
+    queue: &mut AcceptQueue,
+    server: &Arc<Server>,
+    limit: &ConnectionLimit,
+    graceful: &GracefulShutdown,
+    stop: &mut watch::Receiver<bool>,
+) {
+    let permits = Arc::clone(&limit.permits);
+    let connections_max = limit.connections_max;
+    let pause_detector = Arc::clone(&queue.pause_detector);
     let builder = http1_builder(&server.limits);
     let warnings = LogThrottle::default();
     loop {
@@ -131,12 +147,12 @@ async fn serve(
                 continue;
             }
         };
-        if let Err(error) = configure_socket(&stream, &server) {
+        if let Err(error) = configure_socket(&stream, server) {
             tracing::debug!(%error, "client disconnected immediately after connecting");
             continue;
         }
         let connection =
-            Connection::new(Arc::clone(&server), permit, connections_max, client, read_delay);
+            Connection::new(Arc::clone(server), permit, connections_max, client, read_delay);
         let connection_future =
             handshake_and_serve(stream, connection, builder.clone(), stop.clone());
         // Shutdown waits until this watcher is dropped.
@@ -148,8 +164,6 @@ async fn serve(
             drop(watcher);
         });
     }
-    drop(queue);
-    graceful.shutdown().await;
 }
 
 fn configure_socket(stream: &TcpStream, server: &Server) -> io::Result<()> {

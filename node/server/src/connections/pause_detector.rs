@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use hearthdb_monitoring::supervisor::Supervisor;
 use tokio::time::{Instant, MissedTickBehavior};
 
 /// Interval at which the process records that it is running.
@@ -36,7 +37,7 @@ pub(super) struct PauseDetector {
 
 impl PauseDetector {
     /// Starts the detector, which runs until the returned handle is dropped.
-    pub(super) fn spawn() -> Arc<Self> {
+    pub(super) fn spawn(supervisor: &Supervisor) -> Arc<Self> {
         let detector = Arc::new(Self {
             started: Instant::now(),
             last_tick_us: AtomicU64::new(0),
@@ -44,7 +45,7 @@ impl PauseDetector {
             recording: Mutex::default(),
         });
         let weak = Arc::downgrade(&detector);
-        tokio::spawn(async move {
+        tokio::spawn(supervisor.restarting("pause detector", weak, |weak| async move {
             let mut tick = tokio::time::interval(TICK_INTERVAL);
             tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
             while let Some(detector) = weak.upgrade() {
@@ -52,7 +53,7 @@ impl PauseDetector {
                 drop(detector);
                 tick.tick().await;
             }
-        });
+        }));
         detector
     }
 

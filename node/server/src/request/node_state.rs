@@ -15,6 +15,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hearthdb_monitoring::metrics::gauge_vec;
 use hearthdb_monitoring::registry;
+use hearthdb_monitoring::supervisor::Supervisor;
 use hearthdb_monitoring::traces::Tracer;
 use prometheus::{IntGaugeVec, Registry};
 use tokio::runtime::Handle;
@@ -124,6 +125,8 @@ pub struct NodeState {
     pub backups: Arc<BackupTracker>,
     pub http_metrics: HttpMetrics,
     pub timeouts: Timeouts,
+    /// Restarts the background tasks outside the store.
+    pub supervisor: Supervisor,
 }
 
 impl NodeState {
@@ -165,6 +168,7 @@ impl NodeState {
             hosted: HostedApplication::register(hosting.runtime, &registry)?,
             openapi: OnceLock::new(),
             write_activity: WriteActivity::new(),
+            supervisor: Supervisor::register(&registry, "node")?,
             streams,
             diagnostics,
             registry,

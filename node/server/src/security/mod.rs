@@ -25,6 +25,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, ensure};
 use arc_swap::ArcSwap;
 use hearthdb_monitoring::metrics::{counter, gauge_vec};
+use hearthdb_monitoring::supervisor::Supervisor;
 use hearthdb_raft::PeerSecurity;
 use prometheus::{IntCounter, IntGaugeVec, Registry};
 use tokio::signal::unix::Signal;
@@ -163,6 +164,16 @@ impl Security {
         self: Arc<Self>,
         metrics: SecurityMetrics,
         mut hangup: Option<Signal>,
+        supervisor: Supervisor,
+    ) {
+        let name = "credential reloader";
+        while supervisor.must_restart(name, self.follow_files(&metrics, &mut hangup)).await {}
+    }
+
+    async fn follow_files(
+        self: &Arc<Self>,
+        metrics: &SecurityMetrics,
+        hangup: &mut Option<Signal>,
     ) {
         let mut last_fingerprints = self.files.fingerprints();
         let mut last_reload_ok = true;
@@ -189,7 +200,7 @@ impl Security {
             if !has_changed && last_reload_ok {
                 continue;
             }
-            let this = Arc::clone(&self);
+            let this = Arc::clone(self);
             last_fingerprints = fingerprints;
             // Reloading derives keys, which is slow enough to need a blocking thread.
             let reload_task =

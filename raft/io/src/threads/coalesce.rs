@@ -1,10 +1,11 @@
 //! Request coalescing: one request serves all waiting callers.
 
 use std::future::Future;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -82,7 +83,8 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
                 let (waiters, started, response) =
                     (std::mem::take(&mut waiters), pipeline.start(in_flight.len()), request());
                 in_flight.push(async move {
-                    let response = response.await;
+                    // A panic fails these callers, and must not end the task for all later ones.
+                    let response = AssertUnwindSafe(response).catch_unwind().await.ok()?;
                     for waiter in waiters {
                         // A waiter may have given up.
                         drop(waiter.send(response.clone()));
@@ -95,7 +97,7 @@ impl<T: Clone + Send + 'static> Coalescer<T> {
     }
 
     /// Returns the result of a request that starts after this call began. Returns `None` only if
-    /// the runtime is shutting down.
+    /// the request panics, or the runtime is shutting down.
     pub async fn request(&self) -> Option<T> {
         let (waiter, response) = oneshot::channel();
         self.sender.send(waiter).await.ok()?;
@@ -113,6 +115,17 @@ mod tests {
     use tokio::sync::Semaphore;
 
     use super::*;
+
+    #[tokio::test]
+    async fn panic_fails_only_the_callers_of_its_request() {
+        let requests = AtomicUsize::new(0);
+        let coalescer = Coalescer::new(move || {
+            let number = requests.fetch_add(1, Ordering::Relaxed);
+            async move { assert_ne!(number, 0) }
+        });
+        assert_eq!(coalescer.request().await, None);
+        assert_eq!(coalescer.request().await, Some(()));
+    }
 
     #[tokio::test]
     async fn late_callers_share_next_request() {

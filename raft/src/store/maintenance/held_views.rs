@@ -28,8 +28,11 @@ pub(crate) async fn limit(state: StateHandle, memory_bytes_max: u64) {
                     state.held_views().abort_excess(&current, spare_bytes);
                 }
             };
-            if blocking(check).await.is_err() {
-                return;
+            match blocking(check).await {
+                Ok(()) => {}
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // The runtime is shutting down.
+                Err(_) => return,
             }
         }
         tokio::time::sleep(CHECK_INTERVAL_MIN.max(PAUSE_FACTOR * started.elapsed())).await;

@@ -29,6 +29,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// A large build leaves the memory quota divided by this to other writes.
 const HEADROOM_DIVISOR: u64 = 10;
 
+#[derive(Clone)]
 pub(crate) struct IndexBuilder {
     pub(crate) router: Arc<LeaderRouter>,
     pub(crate) state: StateHandle,

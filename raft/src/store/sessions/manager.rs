@@ -133,6 +133,8 @@ impl SessionManager {
 
     /// Expires the sessions that are not renewed in time, whenever this node is the leader.
     pub(crate) async fn run_expiry(self: Arc<Self>, mut leadership: watch::Receiver<Leadership>) {
+        // After a restart of this task, the tracker may be that of a term that has ended.
+        self.tracker.deactivate();
         while leadership.wait_for(|current| current.is_leader).await.is_ok() {
             let term = leadership.borrow().term;
             self.run_expiry_for_term(leadership.clone(), term).await;

@@ -27,6 +27,7 @@ mod tracker;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hearthdb_monitoring::supervisor::Supervisor;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
@@ -54,23 +55,36 @@ pub(super) struct RenewalBatcher {
 
 impl RenewalBatcher {
     /// Spawns the batching task, which exits when the returned value is dropped.
-    pub(super) fn new(router: Arc<LeaderRouter>, sessions: Arc<SessionManager>) -> Self {
+    pub(super) fn new(
+        router: Arc<LeaderRouter>,
+        sessions: Arc<SessionManager>,
+        supervisor: Supervisor,
+    ) -> Self {
         let (sender, mut queue) = mpsc::channel(RENEWAL_QUEUE_CAPACITY);
         tokio::spawn(async move {
-            let mut batch: Vec<(u64, oneshot::Sender<Option<bool>>)> = Vec::new();
-            let mut last_sent = Instant::now();
-            while queue.recv_many(&mut batch, RENEWAL_BATCH_MAX).await > 0 {
-                fill_batch(&mut queue, &mut batch, last_sent + RENEWAL_BATCH_DELAY).await;
-                last_sent = Instant::now();
-                let ids: Vec<u64> = batch.iter().map(|(id, _)| *id).collect();
-                let missing = router.try_renew(&sessions, ids).await;
-                for (id, waiter) in batch.drain(..) {
-                    // The caller may have timed out.
-                    let _ = waiter.send(missing.as_ref().map(|missing| !missing.contains(&id)));
-                }
-            }
+            let name = "session renewals";
+            while supervisor.must_restart(name, Self::run(&router, &sessions, &mut queue)).await {}
         });
         Self { sender }
+    }
+
+    async fn run(
+        router: &Arc<LeaderRouter>,
+        sessions: &Arc<SessionManager>,
+        queue: &mut mpsc::Receiver<(u64, oneshot::Sender<Option<bool>>)>,
+    ) {
+        let mut batch = Vec::new();
+        let mut last_sent = Instant::now();
+        while queue.recv_many(&mut batch, RENEWAL_BATCH_MAX).await > 0 {
+            fill_batch(queue, &mut batch, last_sent + RENEWAL_BATCH_DELAY).await;
+            last_sent = Instant::now();
+            let ids: Vec<u64> = batch.iter().map(|(id, _)| *id).collect();
+            let missing = router.try_renew(sessions, ids).await;
+            for (id, waiter) in batch.drain(..) {
+                // The caller may have timed out.
+                let _ = waiter.send(missing.as_ref().map(|missing| !missing.contains(&id)));
+            }
+        }
     }
 
     /// Renews a session and returns whether it is still alive, or `None` if no leader could be

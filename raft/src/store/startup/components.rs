@@ -7,7 +7,6 @@ use hearthdb_storage::log::in_flight_sync::StallDetector;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::history_check::HistoryCheck;
 use crate::consensus::idempotency_quota::IdempotencyLimits;
 use crate::consensus::proposer::{ProposalLimits, Proposer, ProposerParts};
@@ -37,7 +36,7 @@ impl RaftStore {
     ) -> Self {
         let stall = StallDetector::new(replica.log.in_flight_sync(), options.stall_timeout);
         let (router, leadership_task) =
-            create_router(&options, &replica, &metrics, &context.capacity, &stall);
+            create_router(&options, &replica, &metrics, context, &stall);
         let Replica { raft, state, log, clock, .. } = replica;
         let sessions = Arc::new(SessionManager::new(
             raft.clone(),
@@ -75,7 +74,11 @@ impl RaftStore {
         );
         Self {
             read_barrier: Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone())),
-            renewals: RenewalBatcher::new(Arc::clone(&router), Arc::clone(&sessions)),
+            renewals: RenewalBatcher::new(
+                Arc::clone(&router),
+                Arc::clone(&sessions),
+                metrics.supervisor,
+            ),
             has_stopped_writes: false.into(),
             started_after_crash: false,
             is_application_checked: Arc::new(options.application.is_none().into()),
@@ -113,7 +116,7 @@ fn create_router(
     options: &StoreOptions,
     replica: &Replica,
     metrics: &Metrics,
-    capacity: &Arc<ClusterCapacity>,
+    context: &TaskContext,
     stall: &StallDetector,
 ) -> (Arc<LeaderRouter>, JoinHandle<()>) {
     let Replica { raft, state, log, peers, .. } = replica;
@@ -124,10 +127,11 @@ fn create_router(
         values: Arc::clone(replica.checkpoints.value_directory()),
         limits: proposal_limits(options),
         metrics: Arc::clone(&metrics.consensus),
-        capacity: Arc::clone(capacity),
+        capacity: Arc::clone(&context.capacity),
         stall: stall.clone(),
         clock: Arc::clone(&replica.clock),
         tracer: options.tracer.clone(),
+        failure: context.failure.clone(),
     });
     let read_index = ReadIndex::new(
         raft.clone(),
@@ -136,8 +140,9 @@ fn create_router(
         state.clone(),
         Arc::clone(&proposer.expiry_gate),
     );
+    let failure = context.failure.clone();
     let (leadership, task) =
-        leader_router::watch_leadership(raft, &metrics.gauges, replica.last_term);
+        leader_router::watch_leadership(raft, &metrics.gauges, replica.last_term, failure);
     let history = HistoryCheck::new(raft.clone(), log.clone(), state.clone(), Arc::clone(peers));
     let router = LeaderRouter {
         history: Arc::new(history),

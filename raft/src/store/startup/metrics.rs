@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use hearthdb_monitoring::supervisor::Supervisor;
 use prometheus::Registry;
 
 use crate::consensus::metrics::ConsensusMetrics;
@@ -20,6 +21,7 @@ pub(super) struct Metrics {
     pub(super) repair: RepairMetrics,
     pub(super) peers: PeerMetrics,
     pub(super) verify: VerifyMetrics,
+    pub(super) supervisor: Supervisor,
 }
 
 impl Metrics {
@@ -32,6 +34,7 @@ impl Metrics {
             repair: RepairMetrics::register(registry)?,
             peers: PeerMetrics::register(registry)?,
             verify: VerifyMetrics::register(registry)?,
+            supervisor: Supervisor::register(registry, "store")?,
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Spawns the tasks that run for as long as the store is open.
+//! Spawns the tasks that run for as long as the store is open. After a panic, each is either
+//! restarted or stops the node: see [`hearthdb_monitoring::supervisor`].
 
 use std::sync::Arc;
 
@@ -6,6 +7,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hearthdb_io::codec;
 use hearthdb_io::threads::blocking::BlockingPool;
+use hearthdb_monitoring::supervisor::{Supervisor, essential};
 use hearthdb_state::state::memory::history_allowance_bytes;
 use hearthdb_state::value_log::replicas::ReplicaCall;
 use hearthdb_storage::disk::data_dir::{DataDir, QUARANTINE_FILE};
@@ -59,6 +61,7 @@ pub(super) struct TaskContext {
     /// A task sends a reason to stop the node.
     pub(super) failure: watch::Sender<Option<String>>,
     pub(super) caught_up: watch::Sender<bool>,
+    supervisor: Supervisor,
     memory_short: IntGauge,
     /// Starts the next scrub early.
     scrub_request: Arc<Notify>,
@@ -84,6 +87,7 @@ impl TaskContext {
             verify_metrics: metrics.verify.clone(),
             failure: watch::Sender::new(None),
             caught_up: watch::Sender::new(false),
+            supervisor: metrics.supervisor.clone(),
             memory_short: metrics.state.memory_short.clone(),
             scrub_request: Arc::default(),
         }
@@ -98,9 +102,13 @@ impl RaftStore {
         replica_calls: mpsc::Receiver<ReplicaCall>,
     ) {
         self.spawn_leadership_guards(context);
-        self.spawn(election_backoff::run(Arc::clone(&self.router), Arc::clone(&context.elections)));
-        self.spawn(Arc::clone(&self.disk).run());
-        self.spawn(Arc::clone(&self.membership).run_maintenance());
+        let backoff = (Arc::clone(&self.router), Arc::clone(&context.elections));
+        self.spawn_restarting(context, "election backoff", backoff, |(router, elections)| {
+            election_backoff::run(router, elections)
+        });
+        self.spawn_restarting(context, "disk monitor", Arc::clone(&self.disk), |disk| disk.run());
+        let membership = Arc::clone(&self.membership);
+        self.spawn_restarting(context, "membership", membership, |it| it.run_maintenance());
         let replacer = self.spawn_state_repair(context);
         self.spawn_rpc_server(context, listener, replacer);
         self.spawn_checkpointing(context);
@@ -124,10 +132,31 @@ impl RaftStore {
             values: Arc::clone(self.checkpoints.value_directory()),
             capacity: Arc::clone(&context.capacity),
         };
-        self.spawn(index_builder.run());
+        self.spawn_restarting(context, "index builder", index_builder, IndexBuilder::run);
         let defragmenter =
             Defragmenter::new(self.state.clone(), &self.options, context.memory_short.clone());
-        self.spawn(defragmenter.run());
+        self.spawn_restarting(context, "defragmenter", defragmenter, Defragmenter::run);
+    }
+
+    /// Spawns `start(input)`, and again after each panic.
+    fn spawn_restarting<T: Clone + Send + 'static, F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        context: &TaskContext,
+        name: &'static str,
+        input: T,
+        start: impl Fn(T) -> F + Send + 'static,
+    ) {
+        self.spawn(context.supervisor.restarting(name, input, start));
+    }
+
+    /// Spawns a task whose panic stops the node.
+    fn spawn_essential(
+        &mut self,
+        context: &TaskContext,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn(essential(name, context.failure.clone(), task));
     }
 
     fn spawn(&mut self, task: impl Future<Output = ()> + Send + 'static) {
@@ -142,13 +171,17 @@ impl RaftStore {
             let peers = Arc::clone(&router.peers);
             LeadershipTransfer::new(router.raft.clone(), peers, router.leadership.clone())
         };
-        self.spawn(disk_stall::run(
-            self.stall_detector.clone(),
-            self.raft.clone(),
-            Arc::clone(&context.elections),
-            new_transfer(),
-            self.gauges.clone(),
-        ));
+        self.spawn_essential(
+            context,
+            "disk stall guard",
+            disk_stall::run(
+                self.stall_detector.clone(),
+                self.raft.clone(),
+                Arc::clone(&context.elections),
+                new_transfer(),
+                self.gauges.clone(),
+            ),
+        );
         let capacity_monitor = CapacityMonitor {
             reporter: Arc::clone(&self.reporter),
             capacity: Arc::clone(&context.capacity),
@@ -157,25 +190,31 @@ impl RaftStore {
             transfer: new_transfer(),
             stall_transfers: self.gauges.stall_transfers.clone(),
         };
-        self.spawn(capacity_monitor.run());
-        let placement = LeaderPlacement {
-            reporter: Arc::clone(&self.reporter),
-            peers: Arc::clone(&router.peers),
-            elections: Arc::clone(&context.elections),
-        };
-        self.spawn(placement.run());
-        self.spawn(enforce_quarantine(QuarantineContext {
-            state: self.state.clone(),
-            watches: Arc::clone(&self.watches),
-            raft: self.raft.clone(),
-            elections: Arc::clone(&context.elections),
-            transfer: new_transfer(),
-            metrics: context.verify_metrics.clone(),
-            marker_path: context.data_dir.path().join(QUARANTINE_FILE),
-            // One timeout for leader stickiness to lapse, one for another node to campaign, and one
-            // for it to win.
-            leaderless_timeout: 3 * self.options.election_timeout_max,
-        }));
+        self.spawn_essential(context, "capacity monitor", capacity_monitor.run());
+        let placement =
+            (Arc::clone(&self.reporter), Arc::clone(&router.peers), Arc::clone(&context.elections));
+        self.spawn_restarting(
+            context,
+            "leader placement",
+            placement,
+            |(reporter, peers, elections)| LeaderPlacement { reporter, peers, elections }.run(),
+        );
+        self.spawn_essential(
+            context,
+            "quarantine",
+            enforce_quarantine(QuarantineContext {
+                state: self.state.clone(),
+                watches: Arc::clone(&self.watches),
+                raft: self.raft.clone(),
+                elections: Arc::clone(&context.elections),
+                transfer: new_transfer(),
+                metrics: context.verify_metrics.clone(),
+                marker_path: context.data_dir.path().join(QUARANTINE_FILE),
+                // One timeout for leader stickiness to lapse, one for another node to campaign, and one
+                // for it to win.
+                leaderless_timeout: 3 * self.options.election_timeout_max,
+            }),
+        );
     }
 
     /// Returns the [`Replacer`], which a repair shares with the receiver of snapshots.
@@ -200,7 +239,7 @@ impl RaftStore {
             disk: Arc::clone(&self.disk),
             repairs: self.repair_metrics.checkpoints.clone(),
         };
-        self.spawn(repairer.run());
+        self.spawn_essential(context, "state repair", repairer.run());
         replacer
     }
 
@@ -216,7 +255,11 @@ impl RaftStore {
         let precedence = Arc::new(ClusterPrecedence::new(&self.options, &self.identity, registry));
         let (calls, failure) =
             (context.peer_metrics.foreign_calls.clone(), context.failure.clone());
-        self.spawn(Arc::clone(&precedence).run(self.raft.clone(), calls, failure));
+        self.spawn_essential(
+            context,
+            "cluster precedence",
+            Arc::clone(&precedence).run(self.raft.clone(), calls, failure),
+        );
         let server = Arc::new(RpcServer {
             precedence,
             history: Arc::clone(&self.router.history),
@@ -241,28 +284,46 @@ impl RaftStore {
             stopping: self.stopping.clone(),
             metrics: context.peer_metrics.clone(),
         });
-        self.spawn(rpc_server::listener::serve(listener, server));
-        self.spawn(admission.finish_bootstrap(self.raft.clone(), self.state.clone()));
+        self.spawn_essential(
+            context,
+            "peer listener",
+            rpc_server::listener::serve(listener, server),
+        );
+        self.spawn_essential(
+            context,
+            "bootstrap admission",
+            admission.finish_bootstrap(self.raft.clone(), self.state.clone()),
+        );
     }
 
     fn spawn_checkpointing(&mut self, context: &TaskContext) {
-        self.spawn(checkpoint_schedule::run(
+        let shared = (
             self.raft.clone(),
-            self.state.clone(),
             Arc::clone(&self.checkpoints),
             Arc::clone(&self.disk),
             Arc::clone(&context.capacity),
             self.options.clone(),
-        ));
-        self.spawn(purge_log::run(
-            self.raft.clone(),
-            self.log.clone(),
-            Arc::clone(&self.checkpoints),
-            Arc::clone(&self.disk),
-            Arc::clone(&context.capacity),
-            Arc::clone(&self.router.peers),
-            self.options.clone(),
-        ));
+        );
+        let state = self.state.clone();
+        self.spawn_restarting(
+            context,
+            "checkpoint schedule",
+            shared.clone(),
+            move |(raft, checkpoints, disk, capacity, options)| {
+                checkpoint_schedule::run(raft, state.clone(), checkpoints, disk, capacity, options)
+            },
+        );
+        let log = self.log.clone();
+        let peers = Arc::clone(&self.router.peers);
+        self.spawn_restarting(
+            context,
+            "log purge",
+            shared,
+            move |(raft, checkpoints, disk, capacity, options)| {
+                let peers = Arc::clone(&peers);
+                purge_log::run(raft, log.clone(), checkpoints, disk, capacity, peers, options)
+            },
+        );
     }
 
     /// Starts both sides of the admin channel's topics: failure detection and replica reads.
@@ -277,9 +338,18 @@ impl RaftStore {
             Arc::clone(&self.router),
             Arc::clone(&context.elections),
         );
-        self.spawn(Arc::clone(&detector).run());
+        self.spawn_restarting(
+            context,
+            "failure detector",
+            Arc::clone(&detector),
+            FailureDetector::run,
+        );
         let peers = Arc::clone(&self.router.peers);
-        self.spawn(replicas::deliver(replica_calls, peers, self.state.clone()));
+        self.spawn_essential(
+            context,
+            "replica reads",
+            replicas::deliver(replica_calls, peers, self.state.clone()),
+        );
         let state = self.state.clone();
         let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
         let repairs = self.repair_metrics.clone();
@@ -320,13 +390,21 @@ impl RaftStore {
                 reads: Arc::clone(&self.read_barrier),
                 is_checked: Arc::clone(&self.is_application_checked),
             };
-            self.spawn(monitor.run(context.failure.clone()));
+            self.spawn_essential(
+                context,
+                "application check",
+                monitor.run(context.failure.clone()),
+            );
         }
-        self.spawn(refusal::run(
-            Arc::clone(&self.router.peers.registry),
-            self.options.data_dir.clone(),
-            context.failure.clone(),
-        ));
+        self.spawn_essential(
+            context,
+            "refusal monitor",
+            refusal::run(
+                Arc::clone(&self.router.peers.registry),
+                self.options.data_dir.clone(),
+                context.failure.clone(),
+            ),
+        );
     }
 
     /// Starts garbage collection, compaction, repair and the scrub.
@@ -335,30 +413,49 @@ impl RaftStore {
         context: &TaskContext,
         collector: Arc<GarbageCollector>,
     ) {
-        self.spawn(
+        self.spawn_essential(
+            context,
+            "garbage collection",
             Arc::clone(&collector)
                 .run(Arc::clone(&self.collection_requests), context.failure.clone()),
         );
-        self.spawn(held_views::limit(self.state.clone(), self.options.memory_bytes_max));
-        let limiter = SizeLimiter {
-            limits: HistoryLimits {
-                retention: self.options.history_retention,
-                bytes_max: self.options.history_bytes_max,
-            },
-            capacity: Arc::clone(&context.capacity),
-            router: Arc::clone(&self.router),
-            collector: Arc::clone(&collector),
-            live_bytes: None,
+        let memory_bytes_max = self.options.memory_bytes_max;
+        self.spawn_restarting(context, "held views", self.state.clone(), move |state| {
+            held_views::limit(state, memory_bytes_max)
+        });
+        let limits = HistoryLimits {
+            retention: self.options.history_retention,
+            bytes_max: self.options.history_bytes_max,
         };
-        self.spawn(history::compact(limiter, Arc::clone(&self.clock), context.failure.clone()));
-        self.spawn(log_recovery::sync_metadata(self.log.clone()));
-        self.spawn(log_recovery::await_refill(
-            self.log.clone(),
-            Arc::clone(&context.elections),
-            self.state.clone(),
-            Arc::clone(&self.checkpoints),
-            self.options.data_dir.clone(),
-        ));
+        let sizes =
+            (Arc::clone(&context.capacity), Arc::clone(&self.router), Arc::clone(&collector));
+        let clock = Arc::clone(&self.clock);
+        let failure = context.failure.clone();
+        self.spawn_restarting(
+            context,
+            "history compaction",
+            sizes,
+            move |(capacity, router, collector)| {
+                let limiter = SizeLimiter { limits, capacity, router, collector, live_bytes: None };
+                history::compact(limiter, Arc::clone(&clock), failure.clone())
+            },
+        );
+        self.spawn_essential(
+            context,
+            "log metadata",
+            log_recovery::sync_metadata(self.log.clone()),
+        );
+        self.spawn_essential(
+            context,
+            "log refill",
+            log_recovery::await_refill(
+                self.log.clone(),
+                Arc::clone(&context.elections),
+                self.state.clone(),
+                Arc::clone(&self.checkpoints),
+                self.options.data_dir.clone(),
+            ),
+        );
         let files = file_scrub::FileScrubber {
             raft: self.raft.clone(),
             log: self.log.clone(),
@@ -366,7 +463,9 @@ impl RaftStore {
             checkpoints: Arc::clone(&self.checkpoints),
             spares: SpareFiles::new(&self.options.data_dir),
         };
-        self.spawn(files.clone().scrub_after_failed_reads());
+        self.spawn_restarting(context, "log scrub", files.clone(), |files| {
+            files.scrub_after_failed_reads()
+        });
         let scrub_request = Arc::clone(&context.scrub_request);
         let repairer = Arc::new(Repairer {
             collector: Arc::clone(&collector),
@@ -378,56 +477,86 @@ impl RaftStore {
             searched: Mutex::default(),
             caught_up: context.caught_up.subscribe(),
         });
-        self.spawn(repairer.run(context.failure.clone()));
-        self.spawn(scrub::run(collector, files, self.options.scrub_interval, scrub_request));
+        self.spawn_essential(context, "value repair", repairer.run(context.failure.clone()));
+        let interval = self.options.scrub_interval;
+        let scrubbed = (collector, files, scrub_request);
+        self.spawn_restarting(context, "scrub", scrubbed, move |(collector, files, request)| {
+            scrub::run(collector, files, interval, request)
+        });
     }
 
     /// Reports when Raft has failed or the directory is displaced, and when the node has caught up.
     fn spawn_progress_monitors(&mut self, context: &TaskContext) {
         let (dir, failure) = (Arc::clone(&context.data_dir), context.failure.clone());
         let cluster_id = Some(self.identity.cluster_id);
-        self.spawn(async move {
+        self.spawn_essential(context, "directory monitor", async move {
             failure.send_replace(Some(dir.wait_until_displaced(cluster_id).await.to_string()));
         });
         let log = self.log.clone();
-        self.spawn(raft_failure::run(
-            self.raft.metrics(),
-            move || log.failure(),
-            context.failure.clone(),
-        ));
+        self.spawn_essential(
+            context,
+            "Raft monitor",
+            raft_failure::run(self.raft.metrics(), move || log.failure(), context.failure.clone()),
+        );
         let (raft, state) = (self.raft.clone(), self.state.clone());
         let caught_up = context.caught_up.clone();
-        self.spawn(async move { catch_up::run(&raft, &state, &caught_up).await });
+        self.spawn_essential(context, "catch-up", async move {
+            catch_up::run(&raft, &state, &caught_up).await
+        });
     }
 
     /// Starts expiry, the staleness monitor, clock synchronization and periodic hash checks.
     fn spawn_timers(&mut self, context: &TaskContext) {
         let leadership = self.router.leadership.clone();
-        self.spawn(key_expiry::run(
+        let expiry = (
             Arc::clone(&self.router.proposer),
             self.state.clone(),
             Arc::clone(&self.clock),
             leadership.clone(),
-        ));
-        self.spawn(Arc::clone(&self.sessions).run_expiry(leadership.clone()));
-        self.spawn(Arc::clone(&self.read_barrier).keep_fresh());
-        self.spawn(staleness::monitor(
+        );
+        self.spawn_restarting(
+            context,
+            "key expiry",
+            expiry,
+            |(proposer, state, clock, leadership)| {
+                key_expiry::run(proposer, state, clock, leadership)
+            },
+        );
+        let sessions = (Arc::clone(&self.sessions), leadership.clone());
+        self.spawn_restarting(context, "session expiry", sessions, |(sessions, leadership)| {
+            sessions.run_expiry(leadership)
+        });
+        let reads = Arc::clone(&self.read_barrier);
+        self.spawn_restarting(context, "read freshness", Arc::clone(&reads), |it| it.keep_fresh());
+        let monitored = (
             Arc::clone(&self.watches),
-            Arc::clone(&self.read_barrier),
+            reads,
             Arc::clone(&self.router),
             Arc::clone(&self.membership),
-            self.options.election_timeout_max,
-        ));
-        self.spawn(clock_sync::run(
-            Arc::clone(&self.router),
-            self.state.clone(),
-            Arc::clone(&self.clock),
-            context.data_dir.path().to_owned(),
-        ));
-        self.spawn(verification::verify_periodically(
-            Arc::clone(&self.verifier),
-            leadership,
-            self.options.verify_interval,
-        ));
+        );
+        let timeout = self.options.election_timeout_max;
+        self.spawn_restarting(
+            context,
+            "staleness monitor",
+            monitored,
+            move |(watches, reads, router, membership)| {
+                staleness::monitor(watches, reads, router, membership, timeout)
+            },
+        );
+        self.spawn_essential(
+            context,
+            "clock synchronization",
+            clock_sync::run(
+                Arc::clone(&self.router),
+                self.state.clone(),
+                Arc::clone(&self.clock),
+                context.data_dir.path().to_owned(),
+            ),
+        );
+        let verified = (Arc::clone(&self.verifier), leadership);
+        let interval = self.options.verify_interval;
+        self.spawn_restarting(context, "hash checks", verified, move |(verifier, leadership)| {
+            verification::verify_periodically(verifier, leadership, interval)
+        });
     }
 }

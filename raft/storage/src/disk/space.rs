@@ -172,6 +172,8 @@ impl DiskMonitor {
             match blocking(move || disk.refresh()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%error, "failed to check free disk space"),
+                Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+                // The runtime is shutting down.
                 Err(_) => return,
             }
             let (free_bytes, free_min) = (self.free_bytes(), self.free_min);

@@ -377,14 +377,6 @@ async fn requests_of_failed_s3_backup(respond: impl Fn(&str) -> (u16, &str)) -> 
     requests
 }
 
-/// Without a listing, a node can neither tell whether a backup is due nor prune old ones.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn scheduled_backup_is_not_uploaded_if_listing_is_denied() {
-    let requests = requests_of_failed_s3_backup(|_| (403, "")).await;
-    let is_read_only = requests.iter().all(|line| line.starts_with("GET "));
-    assert!(is_read_only, "{requests:?}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn uploaded_backup_is_deleted_only_if_it_is_corrupt() {
     const XML: &str = "<Result><UploadId>1</UploadId><ETag>1</ETag></Result>";

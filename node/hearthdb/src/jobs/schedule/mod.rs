@@ -95,12 +95,12 @@ impl ScheduleRunner {
     }
 
     /// Enqueues jobs until the node stops.
-    pub(super) async fn run(mut self, host: JobHost) {
+    pub(super) async fn run(&mut self, host: &JobHost) {
         let mut clock = LeaderClock::default();
         let run = async {
             loop {
                 let shift_ms = host.raft.clock_shift().as_ms();
-                let wait = self.tick(&host, &mut clock, shift_ms).await;
+                let wait = self.tick(host, &mut clock, shift_ms).await;
                 drop(timeout(wait, host.raft.clock_shift().wait_until_above(shift_ms)).await);
             }
         };

@@ -99,7 +99,10 @@ impl Worker {
         let mut tenures = JoinSet::new();
         while let Some(tenure) = Tenure::acquire(&host, &self.lock()).await {
             while tenures.try_join_next().is_some() {}
-            tenures.spawn(self.clone().serve(host.clone(), tenure, build));
+            let task = self.clone().serve(host.clone(), tenure, build);
+            let supervisor = host.node.supervisor.clone();
+            // After a panic the session expires, and the next tenure is the restart.
+            tenures.spawn(async move { supervisor.must_restart("queue dispatcher", task).await });
         }
         while tenures.join_next().await.is_some() {}
     }
