@@ -10,6 +10,7 @@
 mod access;
 mod cluster;
 mod descriptors;
+mod exit;
 #[path = "../common/fixture.rs"]
 mod fixture;
 mod http2;

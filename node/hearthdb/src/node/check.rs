@@ -70,3 +70,29 @@ pub(super) fn backup_directory(options: &NodeOptions) -> anyhow::Result<Option<B
     }
     directory.directory().map(Some).context("backup.directory")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::builder::Config;
+    use crate::jobs::schedule::slots::Schedule;
+    use crate::{App, Queue};
+
+    #[test]
+    fn invalid_schedule_fails_the_check() {
+        for (expression, is_valid) in [("30 6 * * *", true), ("61 6 * * *", false)] {
+            let schedule = Schedule::cron(expression, "UTC");
+            let app =
+                App::new("shop", "1").schedule("report", schedule, Queue::<u8>::new("q"), &0_u8);
+            let directory = tempfile::tempdir().unwrap();
+            let any_port = ([127, 0, 0, 1], 0);
+            let config = Config::new().data_dir(directory.path().join("data"));
+            let config = config.app_listen(any_port).http_listen(any_port).peer_listen(any_port);
+            let options = app.resolve(&config).unwrap();
+            match run(&options, app.jobs, &[]) {
+                Ok(_) => assert!(is_valid),
+                Err(error) => assert!(!is_valid && error.to_string().contains("report"), "{error}"),
+            }
+        }
+    }
+}

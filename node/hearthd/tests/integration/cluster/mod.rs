@@ -2,6 +2,7 @@
 
 mod ages;
 mod backup;
+mod buckets;
 mod command_line;
 mod compute;
 mod etcd_gateway;
