@@ -6,17 +6,23 @@
 //! a full TTL from that point, even across leader changes. The client uses the local monotonic
 //! clock, which stops while the machine is suspended. Writes that must be safe in that case too
 //! need the lock's fencing token (see [`locks`](crate::locks)).
+//!
+//! A restore keeps a session but drops its locks, so a [`Session`] is lost once another cluster
+//! renews it.
 
 use std::fmt;
 use std::time::Duration;
 
+use hearthdb_api::headers::HEARTH_CLUSTER_ID;
 use hearthdb_api::sessions::{OpenedSession, SessionPage};
 use hyper::Method;
+use hyper::header::HeaderValue;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until};
 
 use crate::client::{Call, Client};
+use crate::connection::HttpResponse;
 use crate::error::{Code, Error, none_if};
 use crate::path::Query;
 use crate::retry::RequestKind;
@@ -43,21 +49,32 @@ pub type SessionInfo = hearthdb_api::sessions::SessionInfo<'static>;
 impl Client {
     /// Opens a session and returns its ID. The session expires unless it is renewed.
     pub async fn open_session(&self, new_session: &NewSession) -> Result<u64, Error> {
+        Ok(self.send_open(new_session).await?.json::<OpenedSession>()?.session)
+    }
+
+    async fn send_open(&self, new_session: &NewSession) -> Result<HttpResponse, Error> {
         let path = Query::new(SESSIONS_PATH)
             .with("ttl", format_ms(new_session.ttl))
             .with("name", &new_session.name)
             .finish();
-        Ok(self.write_idempotent(Method::POST, path).await?.json::<OpenedSession>()?.session)
+        self.write_idempotent(Method::POST, path).await
     }
 
     /// Renews a session for a full TTL, measured from the time the request is sent. Returns `false`
     /// if the session no longer exists. Gives up at `deadline`.
     pub async fn renew_session(&self, id: u64, deadline: Instant) -> Result<bool, Error> {
+        Ok(self.send_renewal(id, deadline).await?.is_some())
+    }
+
+    async fn send_renewal(
+        &self,
+        id: u64,
+        deadline: Instant,
+    ) -> Result<Option<HttpResponse>, Error> {
         let path = format!("{SESSIONS_PATH}/{id}/keepalive");
         // A renewal is as safe to retry as a read.
         let call = Call { method: Method::POST, ..Call::get(RequestKind::Read, path) };
-        let result = self.call_until(call, deadline).await;
-        Ok(none_if(Code::SessionNotFound, result)?.is_some())
+        none_if(Code::SessionNotFound, self.call_until(call, deadline).await)
     }
 
     /// Closes a session, deleting its keys and releasing its locks. Returns `false` if the session
@@ -89,7 +106,9 @@ impl Client {
         new_session: &NewSession,
     ) -> Result<Session, Error> {
         let sent_at = Instant::now();
-        let id = self.open_session(new_session).await?;
+        let response = self.send_open(new_session).await?;
+        let cluster_id = cluster_id_of(&response);
+        let id = response.json::<OpenedSession>()?.session;
         let grace_period = default_grace_period(new_session.ttl);
         // A slow endpoint may have used up much of the session's guaranteed lifetime.
         if sent_at.elapsed() >= renewal_interval(new_session.ttl, grace_period)
@@ -97,7 +116,7 @@ impl Client {
         {
             return Ok(session);
         }
-        Ok(Session::start(self, id, sent_at, new_session.ttl, grace_period))
+        Ok(Session::start(self, id, cluster_id, sent_at, new_session.ttl, grace_period))
     }
 
     /// Renews an existing session immediately and keeps renewing it in the background. Returns
@@ -110,17 +129,24 @@ impl Client {
         grace_period: Duration,
     ) -> Result<Option<Session>, Error> {
         let mut sent_at = Instant::now();
+        let mut cluster_id = None;
         for _ in 0..INITIAL_RENEWALS_MAX {
             sent_at = Instant::now();
-            if !self.renew_session(id, sent_at + self.options().request_timeout).await? {
+            let deadline = sent_at + self.options().request_timeout;
+            let Some(response) = self.send_renewal(id, deadline).await? else {
                 return Ok(None);
-            }
+            };
+            cluster_id = cluster_id_of(&response);
             if sent_at.elapsed() < renewal_interval(ttl, grace_period) {
                 break;
             }
         }
-        Ok(Some(Session::start(self, id, sent_at, ttl, grace_period)))
+        Ok(Some(Session::start(self, id, cluster_id, sent_at, ttl, grace_period)))
     }
+}
+
+fn cluster_id_of(response: &HttpResponse) -> Option<HeaderValue> {
+    response.headers.get(HEARTH_CLUSTER_ID).cloned()
 }
 
 /// Returns the default grace period: the time before its earliest expiry at which an unrenewed
@@ -171,12 +197,14 @@ impl Session {
     fn start(
         client: &Client,
         id: u64,
+        cluster_id: Option<HeaderValue>,
         renewed_at: Instant,
         ttl: Duration,
         grace_period: Duration,
     ) -> Self {
         let (sender, state) = watch::channel(SessionState::Alive(renewed_at + ttl));
-        let task = tokio::spawn(run_keepalive(client.clone(), id, ttl, grace_period, sender));
+        let keepalive = run_keepalive(client.clone(), id, cluster_id, ttl, grace_period, sender);
+        let task = tokio::spawn(keepalive);
         Self { client: client.clone(), id, state, task }
     }
 
@@ -234,6 +262,7 @@ impl Drop for Session {
 async fn run_keepalive(
     client: Client,
     id: u64,
+    cluster_id: Option<HeaderValue>,
     ttl: Duration,
     grace_period: Duration,
     state: watch::Sender<SessionState>,
@@ -257,12 +286,17 @@ async fn run_keepalive(
             mark_lost(format!("the session was not renewed in time: {reason}"), valid_until);
             return;
         }
-        match client.renew_session(id, deadline).await {
-            Ok(true) => {
+        match client.send_renewal(id, deadline).await {
+            Ok(Some(response)) if cluster_id_of(&response) != cluster_id => {
+                let reason = "the cluster was restored from a backup, which drops all locks";
+                mark_lost(reason.to_owned(), Instant::now());
+                return;
+            }
+            Ok(Some(_)) => {
                 (valid_until, next_renewal, last_error) = (sent_at + ttl, sent_at + interval, None);
                 state.send_replace(SessionState::Alive(valid_until));
             }
-            Ok(false) => {
+            Ok(None) => {
                 mark_lost("the session expired or was closed".to_owned(), Instant::now());
                 return;
             }
@@ -271,5 +305,28 @@ async fn run_keepalive(
                 next_renewal = Instant::now() + RETRY_DELAY;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mock_server::{MockServer, json, response};
+
+    const TTL: Duration = Duration::from_secs(45);
+
+    #[tokio::test]
+    async fn session_is_lost_when_a_restored_cluster_renews_it() {
+        let opened = json(r#"{"session":7,"ttl_ms":45000}"#).with_header("Hearth-Cluster-Id: a");
+        let renewed = response(204, b"").with_header("Hearth-Cluster-Id: b");
+        let server = MockServer::start(vec![opened, renewed]).await;
+        let client = server.client();
+        let response = client.send_open(&NewSession { ttl: TTL, name: String::new() }).await;
+        let cluster_id = cluster_id_of(&response.unwrap());
+        // The first renewal is due at once.
+        let renewed_at = Instant::now() - renewal_interval(TTL, Duration::ZERO);
+        let session = Session::start(&client, 7, cluster_id, renewed_at, TTL, Duration::ZERO);
+        let (reason, _) = session.wait_lost().await;
+        assert!(reason.contains("restored from a backup"), "{reason}");
     }
 }

@@ -57,7 +57,9 @@ class _Lease:
         # The session certainly lives until this time.
         self._deadline = now() + ttl
         params = present(ttl=duration(ttl), name=name)
-        self.id: int = transport.write("POST", "/v1/sessions", params=params).json()["session"]
+        response = transport.write("POST", "/v1/sessions", params=params)
+        self.id: int = response.json()["session"]
+        self._cluster_id: str | None = response.headers.get("Hearth-Cluster-Id")
         if self._deadline - now() < ttl / 2:
             # A failover delayed the response, so most of the first TTL may be over.
             self._deadline = self._keep_alive(transport.timeout)
@@ -118,8 +120,10 @@ class _Lease:
         # Short attempts leave time to try another node before the session expires.
         attempt_timeout = min(self._ttl / 4, self._transport.attempt_timeout)
         sent = now()
-        self._transport.send("POST", f"/v1/sessions/{self.id}/keepalive", timeout=timeout,
-                             attempt_timeout=attempt_timeout)
+        response = self._transport.send("POST", f"/v1/sessions/{self.id}/keepalive",
+                                        timeout=timeout, attempt_timeout=attempt_timeout)
+        if response.headers.get("Hearth-Cluster-Id") != self._cluster_id:
+            self.lose("the cluster was restored from a backup, which drops all locks")
         return sent + self._ttl
 
     def _renew(self, owner: weakref.ref[Session]) -> None:
