@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 
-use hearth_client::backup::{BackupVerifier, Header};
+use hearth_client::backup::{BackupVerifier, Header, InvalidBackup};
 use hearth_client::client::Client;
 use hearthdb_s3::Location;
 use indicatif::ProgressBar;
@@ -170,7 +170,19 @@ impl Save {
             );
         }
         progress.finish_and_clear();
-        verifier.finish().map_err(|error| Failure::Failed(format!("the received data {error}")))
+        match (verifier.header(), verifier.finish()) {
+            // The checksum matches. A backup job must outlive an upgrade of the cluster.
+            (
+                Some(header),
+                Err(
+                    InvalidBackup::UnsupportedLevel { .. }
+                    | InvalidBackup::UnsupportedFormat { .. },
+                ),
+            ) => Ok(header),
+            (_, verified) => {
+                verified.map_err(|error| Failure::Failed(format!("the received data {error}")))
+            }
+        }
     }
 }
 

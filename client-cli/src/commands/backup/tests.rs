@@ -74,6 +74,18 @@ async fn save_overwrites_only_with_force_and_complete_backup() {
 }
 
 #[tokio::test]
+async fn save_keeps_an_intact_backup_of_a_newer_release() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("b");
+    let newer = sample_backup(FORMAT_LATEST + 1);
+    let mut flipped = newer.clone();
+    flipped[100] ^= 1;
+    assert!(save(&flipped, &file, "").await.error().contains("is damaged"));
+    save(&newer, &file, "").await.result.unwrap();
+    assert_eq!(fs::read(&file).unwrap(), newer);
+}
+
+#[tokio::test]
 async fn interrupted_save_starts_again_at_the_next_endpoint() {
     let dir = tempfile::tempdir().unwrap();
     let (file, good) = (dir.path().join("b"), sample_backup(1));
