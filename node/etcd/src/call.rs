@@ -47,6 +47,8 @@ const SNAPSHOTS_MAX: usize = 2;
 /// State shared by all calls on the listener.
 pub struct ListenerState {
     pub progress_notify_interval: Duration,
+    /// Whether a snapshot may lose the data that etcd's format cannot hold.
+    pub allows_lossy_snapshots: bool,
     /// Maximum time from the first byte of a message to its last.
     pub body_timeout: Duration,
     pub write_timeout: Duration,

@@ -1,5 +1,6 @@
 //! Saves the store as an etcd snapshot, and restores one.
 
+use std::fmt::Write as _;
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -12,10 +13,10 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearthdb_etcd_api::proto::{EmptyRequest, KeyValue, SnapshotResponse};
 use hearthdb_etcd_api::snapshot::{self, SnapshotKeys, SnapshotReader, SnapshotState};
-use hearthdb_raft::{ClusterOrigin, ForeignState, NewCluster, RevisionPolicy};
+use hearthdb_raft::{ClusterOrigin, ForeignState, NewCluster, RestorePolicy};
 use hearthdb_state::command::key::{Key, KeyRange, is_internal};
 use hearthdb_state::state::contents::State;
-use hearthdb_state::state::locks::lock_name_of_key;
+use hearthdb_state::state::indexes::Phase;
 use hearthdb_state::state::record::Record;
 use hearthdb_state::types::member::Member;
 use tokio::runtime::Handle;
@@ -52,6 +53,25 @@ pub(super) async fn save(
         }
         view => view?,
     };
+    let (view, losses) = tokio::task::spawn_blocking(move || {
+        let losses = describe_losses(&view);
+        (view, losses)
+    })
+    .await
+    .map_err(|error| Error::new(Code::Internal, format!("cannot check the snapshot: {error}")))?;
+    match losses {
+        Some(losses) if call.listener.allows_lossy_snapshots => {
+            tracing::warn!("an etcd snapshot loses {losses}. Use `hearth backup save` too");
+        }
+        Some(losses) => {
+            let message = format!(
+                "an etcd snapshot would lose {losses}. Use `hearth backup save`, or set \
+                 etcd.allow_lossy_snapshots on this node to permit the snapshot anyway"
+            );
+            return Err(Error::new(Code::FailedPrecondition, message));
+        }
+        None => {}
+    }
     let view = store.hold_view(view);
     let (sender, mut receiver) = mpsc::channel(QUEUED_PIECES_MAX);
     let writer = tokio::task::spawn_blocking(move || {
@@ -74,7 +94,6 @@ pub(super) async fn save(
 }
 
 fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>) -> io::Result<()> {
-    warn_about_omissions(view);
     let mut records = Vec::with_capacity(view.keys.len());
     records.extend(view.client_keys(&KeyRange::all()));
     records.sort_unstable_by_key(|record| (record.revision, record.key()));
@@ -96,25 +115,19 @@ fn write(view: &State, send: &mut dyn FnMut(SnapshotResponse) -> io::Result<()>)
     )
 }
 
-fn warn_about_omissions(view: &State) {
-    let (mut ttls, mut content_types, mut lock_entries) = (0, 0, 0);
-    for record in view.keys.iter() {
-        let key = record.key();
-        ttls += usize::from(!is_internal(key) && record.expires_at_ms().is_some());
-        content_types += usize::from(!record.content_type().is_empty());
-        lock_entries += usize::from(lock_name_of_key(key).is_some());
-    }
-    let (age_lists, tokens) = (view.ages.len(), view.tokens().count());
-    if age_lists + ttls + content_types + lock_entries + tokens > 0 {
-        tracing::warn!(
-            age_lists,
-            ttls,
-            content_types,
-            lock_entries,
-            tokens,
-            "an etcd snapshot cannot hold this data of the HTTP API. Use `hearth backup save` too"
-        );
-    }
+/// Lists the data that etcd's format cannot hold, if there is any. Tokens and locks do not count,
+/// because a restore drops them anyway, and content types do not, because most keys have one.
+fn describe_losses(view: &State) -> Option<String> {
+    let with_ttl = view.index_trees.expiries().filter(|record| record.expires_at_ms().is_some());
+    let indexes = view.indexes.iter().filter(|index| index.phase != Phase::Dropping);
+    let counts = [
+        ("age lists", view.ages.len()),
+        ("TTLs", with_ttl.filter(|record| !is_internal(record.key())).count()),
+        ("indexes", indexes.count()),
+    ];
+    let lost = counts.into_iter().filter(|(_, count)| *count > 0);
+    let lost = Vec::from_iter(lost.map(|(kind, count)| format!("{kind} ({count})")));
+    (!lost.is_empty()).then(|| lost.join(", "))
 }
 
 struct ViewKeys<'a, F> {
@@ -154,13 +167,13 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Creates a new cluster. Returns it, and a line that lists what was kept.
+    /// Creates a new cluster. Returns it, and text that lists what was kept.
     pub fn restore(
         mut self,
         data_dir: &Path,
         member: Member,
         origin: ClusterOrigin,
-        revisions: RevisionPolicy,
+        policy: RestorePolicy,
     ) -> LocalBoxFuture<'_, anyhow::Result<(NewCluster, String)>> {
         Box::pin(async move {
             let cluster = hearthdb_raft::restore_foreign(
@@ -169,14 +182,17 @@ impl Snapshot {
                 data_dir,
                 member,
                 origin,
-                revisions,
+                policy,
             )
             .await?;
             let SnapshotState { leases, accounts, .. } = self.0.state;
             let (keys, leases) = (cluster.counts.keys, leases.len());
             let (users, roles) = (accounts.users.len(), accounts.roles.len());
-            let kept =
+            let mut kept =
                 format!("Kept: keys {keys}, leases {leases}, users {users}, roles {roles}.\n");
+            if cluster.counts.web_sessions > 0 {
+                writeln!(kept, "Dropped: web sessions {}.", cluster.counts.web_sessions)?;
+            }
             Ok((cluster, kept))
         })
     }

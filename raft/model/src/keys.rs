@@ -7,6 +7,8 @@ pub const INTERNAL_KEY_PREFIX: &str = "\0hearth/";
 /// Prefix of the internal keys that hold the ID and the phase of each index, by name.
 pub const INDEX_PREFIX: &str = "\0hearth/indexes/";
 
+/// The releases of the application. Every application writes it, or [`BUILDS_KEY`] below it.
+pub const RELEASES_KEY: &str = "hearth/releases";
 /// The builds of the application, in the order of their first start.
 pub const BUILDS_KEY: &str = "hearth/releases/builds";
 

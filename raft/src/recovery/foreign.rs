@@ -1,11 +1,11 @@
-//! Restores another store's snapshot as a single-member cluster. Unlike a backup's, its sessions
-//! are kept, as that store's own restore would keep them.
+//! Restores another store's snapshot as a single-member cluster.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use hearthdb_model::keys::{QUEUE_PREFIX, RELEASES_KEY, SCHEDULE_PREFIX};
 use hearthdb_state::command::accounts::Accounts;
 use hearthdb_state::command::check::check_restored_entry;
 use hearthdb_state::command::key::Key;
@@ -20,8 +20,9 @@ use hearthdb_storage::disk::data_dir::DataDir;
 
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{NewCluster, RestoreCounts, RevisionPolicy, StagedCluster};
+use crate::recovery::new_cluster::{NewCluster, StagedCluster};
 use crate::recovery::restore::{check_empty, remove_empty_store};
+use crate::recovery::selection::RestorePolicy;
 
 /// The contents of another store, other than its keys.
 #[derive(Debug)]
@@ -63,6 +64,9 @@ impl ForeignState {
 /// Creates a new cluster in `data_dir`, with `member` as its only member. Calls `read_keys` twice,
 /// and blocks on I/O.
 ///
+/// Only a snapshot with the keys of a Hearth application has queues and web sessions. Any other is
+/// copied exactly, whatever `policy` says about those.
+///
 /// # Errors
 /// Like [`restore`](crate::restore). Invalid input is found before anything is changed.
 pub async fn restore_foreign(
@@ -71,7 +75,7 @@ pub async fn restore_foreign(
     data_dir: &Path,
     member: Member,
     origin: ClusterOrigin,
-    revisions: RevisionPolicy,
+    mut policy: RestorePolicy,
 ) -> Result<NewCluster, RecoveryError> {
     check_empty(data_dir)?;
     let ((keys, data_bytes), internal) = (source.check(read_keys)?, internal_keys(&source)?);
@@ -98,8 +102,12 @@ pub async fn restore_foreign(
     let added = internal.try_for_each(&mut add).and_then(|()| read_keys(&mut add));
     added.map_err(RecoveryError::io_in(data_dir))?;
     remove_empty_store(&dir).await?;
-    let counts = RestoreCounts { keys, ..RestoreCounts::default() };
-    staged.commit_with(member, origin, state, revisions, |_| counts).await
+    let has_application = [RELEASES_KEY, QUEUE_PREFIX, SCHEDULE_PREFIX]
+        .into_iter()
+        .any(|prefix| state.scan_prefix(prefix).next().is_some());
+    policy.pauses_queues &= has_application;
+    policy.keeps_web_sessions |= !has_application;
+    staged.commit(member, origin, state, policy).await
 }
 
 /// Checks `source`, and returns the keys and values that hold it.

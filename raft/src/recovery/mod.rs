@@ -7,8 +7,8 @@
 //! | [`survivor`] | a node of a cluster that has lost its quorum | a new cluster with one member |
 //! | [`rejoin`] | a cluster that has a quorum | a new member that replaces a corrupt one |
 //!
-//! The first three share [`new_cluster`]. The new cluster has a new ID, so that nodes of the old one
-//! cannot join it by accident.
+//! The first three share [`new_cluster`], and [`selection`] decides what they keep. The new cluster
+//! has a new ID, so that nodes of the old one cannot join it by accident.
 //!
 //! **Revisions.** Clients may hold revisions and fencing tokens that are newer than the source
 //! data, and one backup may be restored twice. Only the system clock can order the resulting
@@ -25,4 +25,5 @@ pub(crate) mod foreign;
 pub(crate) mod new_cluster;
 pub(crate) mod rejoin;
 pub(crate) mod restore;
+pub(crate) mod selection;
 pub(crate) mod survivor;

@@ -8,16 +8,9 @@ use std::sync::Arc;
 
 use hearthdb_io::fs;
 use hearthdb_io::sys::free_disk_bytes;
-use hearthdb_model::keys::{QUEUES_PAUSED_KEY, SCHEDULE_PREFIX};
-use hearthdb_state::command::key::Key;
 use hearthdb_state::command::level::LEVEL_LATEST;
-use hearthdb_state::command::once_key::is_once_key;
-use hearthdb_state::command::reply::Reply;
-use hearthdb_state::state::auth::{ACCOUNTS_KEY, TOKEN_PREFIX};
-use hearthdb_state::state::contents::{APPLICATION_KEY, LOGIN_PREFIX, State, WALL_CLOCK_KEY};
+use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::History;
-use hearthdb_state::state::indexes::INDEX_PREFIX;
-use hearthdb_state::state::locks::lock_name_of_key;
 use hearthdb_state::types::id_codec::{LogIdV1, VoteV1};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::raft::{Membership, StoredMembership};
@@ -38,6 +31,7 @@ use crate::clock::anchor::ClockAnchor;
 use crate::clock::cluster_clock::{BootTime, wall_clock_ms};
 use crate::membership::cluster_id::{self, ClusterOrigin};
 use crate::recovery::error::RecoveryError;
+use crate::recovery::selection::{self, RestoreCounts, RestorePolicy, RevisionPolicy};
 use crate::store::startup::storage::INSPECTION_CACHE_BYTES;
 
 /// 2020-01-01T00:00:00Z. Microseconds since then stay exact in JSON (below 2^53) until the year
@@ -51,56 +45,6 @@ const REVISIONS_PER_MS: u64 = 100;
 const CLOCK_MIN_MS: u64 = 1_767_225_600_000;
 /// Estimated disk space for the metadata of a key, age list or cached response.
 const ITEM_OVERHEAD_BYTES: u64 = 128;
-
-/// The policy for the API tokens of the old cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TokenPolicy {
-    /// Drop them all.
-    Drop,
-    /// Keep them. Tokens revoked after this state was saved become valid again.
-    Keep,
-}
-
-/// The first revision of a new cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum RevisionPolicy {
-    /// One above all that the old cluster can have reached.
-    Bump,
-    /// The next after the source's, so that a watch can resume. Any later revisions of the old
-    /// cluster repeat.
-    Keep,
-}
-
-/// Counts of the items that a new cluster keeps or drops from the source state.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct RestoreCounts {
-    /// Number of keys that are kept.
-    pub keys: u64,
-    /// Number of age lists, all of which are kept.
-    pub age_lists: u64,
-    /// Number of keys that are dropped because their TTL has passed.
-    pub expired_keys: u64,
-    /// Number of keys that are dropped with their sessions.
-    pub session_keys: u64,
-    /// Number of sessions, all of which are dropped.
-    pub sessions: u64,
-    /// Number of locks and elections, all of which are dropped.
-    pub locks: u64,
-    /// Number of API tokens that are kept.
-    pub kept_tokens: u64,
-    /// Number of API tokens that are dropped.
-    pub dropped_tokens: u64,
-    /// Number of users, all of which are kept, or 0 if they are disabled.
-    pub enabled_users: u64,
-    /// Number of jobs that have not failed.
-    pub jobs: u64,
-    /// Number of those that are due.
-    pub due_jobs: u64,
-    /// Number of schedules, including those that the application no longer has.
-    pub schedules: u64,
-    /// Whether all queues are paused.
-    pub are_queues_paused: bool,
-}
 
 /// The result of a restore or recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,38 +99,25 @@ impl StagedCluster {
         Ok(Self { importer: ValueImporter::new(&values), staging, data_dir: data_dir.clone() })
     }
 
-    /// Replaces the contents of the data directory with a new cluster that has `state`, and
-    /// `member` as its only member. Blocks on disk I/O.
+    /// Replaces the contents of the data directory with a new cluster that has what `policy`
+    /// keeps of `state`, and `member` as its only member. Blocks on disk I/O.
     ///
     /// # Errors
     /// Fails if the system clock is not set, or if the disk is full or returns an error. The
     /// directory is then unchanged.
     pub(crate) async fn commit(
-        self,
-        member: Member,
-        origin: ClusterOrigin,
-        state: State,
-        tokens: TokenPolicy,
-    ) -> Result<NewCluster, RecoveryError> {
-        let prune = |state: &mut State| drop_transient(state, tokens);
-        self.commit_with(member, origin, state, RevisionPolicy::Bump, prune).await
-    }
-
-    /// Like [`StagedCluster::commit`], but `prune` decides what is kept.
-    pub(super) async fn commit_with(
-        self,
+        mut self,
         member: Member,
         origin: ClusterOrigin,
         mut state: State,
-        revisions: RevisionPolicy,
-        prune: impl FnOnce(&mut State) -> RestoreCounts,
+        policy: RestorePolicy,
     ) -> Result<NewCluster, RecoveryError> {
         let io_error = RecoveryError::io_in(&self.data_dir);
         let (now_ms, source_revision) = (now_ms()?, state.revision());
         let Start { revision, index, is_clock_behind } =
             Start::after(source_revision, state.applied_index(), now_ms);
         // The first revision has no changes, so a watch can start at it.
-        let (compacted_revision, revision, is_clock_behind) = match revisions {
+        let (compacted_revision, revision, is_clock_behind) = match policy.revisions {
             RevisionPolicy::Bump => (revision.saturating_sub(1), revision, is_clock_behind),
             // A session is identified by its created revision, which must not be given out again.
             RevisionPolicy::Keep => {
@@ -201,7 +132,7 @@ impl StagedCluster {
             ClockAnchor { clock_ms: state.clock_ms, wall_ms: now_ms },
             BootTime::now().anchor(state.clock_ms),
         ];
-        let counts = prune(&mut state);
+        let counts = selection::apply(policy, &mut state, &mut self.importer).map_err(io_error)?;
         let log = self.importer.finish().map_err(io_error)?;
         state.history = History::open(log, compacted_revision, Vec::new());
         state.revision = revision;
@@ -246,83 +177,6 @@ impl Start {
         };
         Self { revision, index, is_clock_behind: is_index_ahead || is_revision_ahead }
     }
-}
-
-/// Removes everything that the old cluster may have expired or revoked since `state` was current.
-fn drop_transient(state: &mut State, tokens: TokenPolicy) -> RestoreCounts {
-    let sessions = state.sessions_after(0);
-    let sessions: BTreeSet<u64> = sessions.map(|session| session.created_revision).collect();
-    let accounts = &state.policy.accounts;
-    let mut counts = RestoreCounts {
-        enabled_users: if accounts.is_enabled { accounts.users.len() as u64 } else { 0 },
-        age_lists: state.ages.len() as u64,
-        sessions: sessions.len() as u64,
-        schedules: state.scan_prefix(SCHEDULE_PREFIX).count() as u64,
-        are_queues_paused: state.get(QUEUES_PAUSED_KEY).is_some(),
-        ..RestoreCounts::default()
-    };
-    for due_ms in state.runnable_job_times_ms() {
-        counts.jobs += 1;
-        counts.due_jobs += u64::from(due_ms <= state.clock_ms);
-    }
-    let (mut dropped, mut locks) = (Vec::new(), BTreeSet::new());
-    for record in state.keys.iter() {
-        let key = Key::from(record.key());
-        if let Some(id) = key.strip_prefix(TOKEN_PREFIX.as_bytes()) {
-            // A token in the layout of an unreleased build decodes without a name, and cannot be
-            // used.
-            let token = str::from_utf8(id).ok().and_then(|id| state.token(id));
-            if tokens == TokenPolicy::Keep && token.is_some_and(|token| !token.name.is_empty()) {
-                counts.kept_tokens += 1;
-                continue;
-            }
-            counts.dropped_tokens += 1;
-        } else if key == ACCOUNTS_KEY || key.starts_with(LOGIN_PREFIX.as_bytes()) {
-            // Without them, the new cluster would admit anonymous clients. A login lasts as long as
-            // its password.
-            continue;
-        } else if key == APPLICATION_KEY {
-            // The data still belongs to its application, whichever program restores it.
-            continue;
-        } else if key == WALL_CLOCK_KEY {
-            // The new cluster continues the cluster clock.
-            continue;
-        } else if key.starts_with(INDEX_PREFIX.as_bytes()) {
-            // The rows keep their terms, so even a build or a drop continues where it was.
-            continue;
-        } else if is_once_key(&key) {
-            // The writes of its request are kept, so a repetition must not apply them again.
-            continue;
-        } else if key.is_internal() {
-            locks.extend(lock_name_of_key(record.key()));
-        } else if record.session().is_some() {
-            counts.session_keys += 1;
-        } else if record.expires_in_ms(state.clock_ms) == Some(0) {
-            counts.expired_keys += 1;
-        } else {
-            counts.keys += 1;
-            continue;
-        }
-        dropped.push(key);
-    }
-    counts.locks = locks.len() as u64;
-    for key in dropped {
-        state.discard_key(&key);
-    }
-    // Otherwise, a retry with the same idempotency key would report that the client still has the
-    // lock or session.
-    for response in state.cached_responses.clone().iter() {
-        let is_transient = match response.reply() {
-            // Commands that changed nothing may share the revision that opened a session.
-            Ok(Reply::Written { .. }) => sessions.contains(&response.revision()),
-            Ok(Reply::Lock { .. }) => true,
-            _ => false,
-        };
-        if is_transient {
-            state.remove_cached_response(response.key());
-        }
-    }
-    counts
 }
 
 /// Checks that the disk has enough free space for a state of `data_bytes` in `items` items.

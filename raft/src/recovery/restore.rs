@@ -6,10 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use hearthdb_io::fs;
-use hearthdb_model::keys::QUEUES_PAUSED_KEY;
-use hearthdb_state::command::key::Key;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::state::record::{Metadata, Record, inline_bytes_max};
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::backup::{BackupError, BackupReader};
 use hearthdb_storage::disk::data_dir::{
@@ -19,7 +16,8 @@ use hearthdb_storage::disk::staging_dir::STAGING_DIR;
 
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
+use crate::recovery::new_cluster::{NewCluster, StagedCluster};
+use crate::recovery::selection::RestorePolicy;
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
 
@@ -36,15 +34,6 @@ const EMPTY_NODE_FILES: [&str; 8] = [
     STAGING_DIR,
 ];
 
-/// The policy for the queues of a backup.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum QueuePolicy {
-    /// Leave them as they were.
-    Keep,
-    /// Pause them all, so that a copy repeats no external effect.
-    Pause,
-}
-
 /// Creates a new cluster in `data_dir` from `backup`, with `member` as its only member. Blocks on
 /// I/O. Large values are streamed to disk, so only the key index has to fit in memory.
 ///
@@ -57,8 +46,7 @@ pub fn restore(
     data_dir: &Path,
     member: Member,
     origin: ClusterOrigin,
-    tokens: TokenPolicy,
-    queues: QueuePolicy,
+    policy: RestorePolicy,
 ) -> BoxFuture<'_, Result<NewCluster, RecoveryError>> {
     Box::pin(async move {
         check_empty(data_dir)?;
@@ -67,7 +55,7 @@ pub fn restore(
         // Check again, now that the directory is locked.
         check_empty(data_dir)?;
         let is_file = backup.is_file();
-        let (staged, state) = stage(backup, &dir, queues).inspect_err(|error| {
+        let (staged, state) = stage(backup, &dir).inspect_err(|error| {
             let is_invalid = match error {
                 RecoveryError::Backup(BackupError::Damaged { .. }) => true,
                 RecoveryError::Backup(BackupError::Truncated { .. }) => is_file,
@@ -78,7 +66,7 @@ pub fn restore(
             }
         })?;
         remove_empty_store(&dir).await?;
-        staged.commit(member, origin, state, tokens).await
+        staged.commit(member, origin, state, policy).await
     })
 }
 
@@ -86,7 +74,6 @@ pub fn restore(
 fn stage(
     backup: BackupReader,
     dir: &Arc<DataDir>,
-    queues: QueuePolicy,
 ) -> Result<(StagedCluster, State), RecoveryError> {
     let header = &backup.header;
     let items = [header.keys, header.names, header.answers];
@@ -97,16 +84,6 @@ fn stage(
     // A cluster below feature level 11 has no record of its own.
     if !state.wall_clock().agrees_with(offset_ms) {
         state.set_wall_clock(offset_ms, None);
-    }
-    if queues == QueuePolicy::Pause && state.get(QUEUES_PAUSED_KEY).is_none() {
-        let key = Key::from(QUEUES_PAUSED_KEY);
-        let revision = state.revision().max(1);
-        let metadata = Metadata::new("application/json".into(), revision, revision, 1, None);
-        let bytes_max = inline_bytes_max(state.keys.len());
-        let record = Record::import(&key, metadata, b"null", bytes_max, &mut staged.importer)
-            .map_err(RecoveryError::io_in(dir.path()))?;
-        state.track_record(&record);
-        state.keys.insert(&record);
     }
     Ok((staged, state))
 }

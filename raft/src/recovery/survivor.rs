@@ -33,7 +33,8 @@ use openraft::storage::RaftLogStorage;
 use crate::consensus::state_machine::{DecodedEntry, apply_entry};
 use crate::membership::cluster_id::ClusterOrigin;
 use crate::recovery::error::RecoveryError;
-use crate::recovery::new_cluster::{NewCluster, StagedCluster, TokenPolicy};
+use crate::recovery::new_cluster::{NewCluster, StagedCluster};
+use crate::recovery::selection::{RestorePolicy, TokenPolicy};
 use crate::store::errors::OpenError;
 use crate::store::startup::storage;
 
@@ -180,7 +181,8 @@ impl SurvivingNode {
             import_values(&mut state, &mut staged.importer)
                 .map_err(RecoveryError::io_in(dir.path()))?;
             let member = Member::new(identity.name, member.peer);
-            staged.commit(member, ClusterOrigin::Operator, state, tokens).await
+            let policy = RestorePolicy::for_recovery(tokens);
+            staged.commit(member, ClusterOrigin::Operator, state, policy).await
         })
     }
 }
@@ -333,9 +335,8 @@ mod tests {
         let data_dir = Arc::new(DataDir::open(dir, "n1").unwrap().0);
         let staged = StagedCluster::create(data_dir, 0, 0).unwrap();
         let member = Member::new("n1", "h:1");
-        let created =
-            staged.commit(member, ClusterOrigin::Operator, State::default(), TokenPolicy::Drop);
-        created.await.unwrap()
+        let policy = RestorePolicy::for_recovery(TokenPolicy::Drop);
+        staged.commit(member, ClusterOrigin::Operator, State::default(), policy).await.unwrap()
     }
 
     /// Rerunning a recovery script must not create yet another cluster, which would exclude nodes

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearthdb_raft::{
-    ClusterOrigin, NewCluster, OpenError, QueuePolicy, RaftStore, StoreOptions, SurvivingNode,
+    ClusterOrigin, NewCluster, OpenError, RaftStore, RestorePolicy, StoreOptions, SurvivingNode,
     TokenPolicy, WriteError, rejoin, restore,
 };
 use hearthdb_state::command::once_key::once_key;
@@ -274,23 +274,16 @@ async fn small_values_of_a_large_store_stay_on_disk() {
     };
     check(&source).await;
     let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
-    restore(
-        backup,
-        &restored,
-        member,
-        ClusterOrigin::Operator,
-        TokenPolicy::Drop,
-        QueuePolicy::Keep,
-    )
-    .await
-    .unwrap();
+    restore(backup, &restored, member, ClusterOrigin::Operator, RestorePolicy::default())
+        .await
+        .unwrap();
     check(&restored).await;
     SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
     check(&source).await;
 }
 
 #[tokio::test]
-async fn restore_counts_the_jobs_and_can_pause_them() {
+async fn restore_counts_the_jobs_and_pauses_them_by_default() {
     let dir = TempDir::new().unwrap();
     let backup = dir.path().join("backup");
     let store = open(&dir.path().join("source")).await.unwrap();
@@ -300,15 +293,13 @@ async fn restore_counts_the_jobs_and_can_pause_them() {
     }
     store.backup(store.linearizable_view().await.unwrap()).save(backup.clone()).await.unwrap();
     close(store).await;
-    for (policy, is_paused) in [(QueuePolicy::Keep, false), (QueuePolicy::Pause, true)] {
-        let restored = dir.path().join(format!("{policy:?}"));
+    let unpaused = RestorePolicy { pauses_queues: false, ..RestorePolicy::default() };
+    for (policy, is_paused) in [(unpaused, false), (RestorePolicy::default(), true)] {
+        let restored = dir.path().join(is_paused.to_string());
         let reader = BackupReader::open(&backup).unwrap();
         let member = Member::new("n1", "h:1");
         let origin = ClusterOrigin::Operator;
-        let counts = restore(reader, &restored, member, origin, TokenPolicy::Drop, policy)
-            .await
-            .unwrap()
-            .counts;
+        let counts = restore(reader, &restored, member, origin, policy).await.unwrap().counts;
         assert_eq!((counts.jobs, counts.due_jobs, counts.are_queues_paused), (4, 3, is_paused));
         let store = open(&restored).await.unwrap();
         let view = store.linearizable_view().await.unwrap();
@@ -338,8 +329,7 @@ async fn restore_and_recovery_keep_large_values_and_once_records() {
         &restored,
         member,
         ClusterOrigin::Operator,
-        TokenPolicy::Drop,
-        QueuePolicy::Keep,
+        RestorePolicy::default(),
     )
     .await;
     check_new_cluster(&restored, &cluster.unwrap(), &[2; 5000]).await;
@@ -373,22 +363,20 @@ async fn restore_and_recovery_keep_indexes() {
     close(store).await;
 
     let (backup, member) = (BackupReader::open(&backup).unwrap(), Member::new("n1", "h:1"));
-    restore(
-        backup,
-        &restored,
-        member,
-        ClusterOrigin::Operator,
-        TokenPolicy::Drop,
-        QueuePolicy::Keep,
-    )
-    .await
-    .unwrap();
+    restore(backup, &restored, member, ClusterOrigin::Operator, RestorePolicy::default())
+        .await
+        .unwrap();
     SurvivingNode::inspect(&source).await.unwrap().recover(TokenPolicy::Drop).await.unwrap();
-    for dir in [restored, source] {
+    for (dir, has_session) in [(restored, true), (source, false)] {
         let store = open(&dir).await.unwrap();
         for a in [1, 5000] {
             let result = store.write(&Op::put("t/new", row(a))).await;
             assert_matches!(result, Err(WriteError::Index(_)));
+        }
+        if has_session {
+            let result = store.write(&Op::put("t/new", row(2))).await;
+            assert_matches!(result, Err(WriteError::Index(_)));
+            store.write(&Op::end_session(session)).await.unwrap();
         }
         // This value left the index with its session.
         store.write(&Op::put("t/new", row(2))).await.unwrap();
@@ -414,8 +402,7 @@ async fn invalid_backup_leaves_directory_unchanged() {
             &data_dir,
             member,
             ClusterOrigin::Operator,
-            TokenPolicy::Drop,
-            QueuePolicy::Keep,
+            RestorePolicy::default(),
         )
         .await;
         let error = result.unwrap_err().to_string();
@@ -434,8 +421,7 @@ async fn interrupted_restore_never_becomes_an_empty_cluster() {
             dir,
             Member::new("n1", "h:1"),
             ClusterOrigin::Operator,
-            TokenPolicy::Drop,
-            QueuePolicy::Keep,
+            RestorePolicy::default(),
         )
         .await
     };

@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_client::backup::Header;
+use hearthdb_model::keys::{
+    DELETED_WEB_SESSION_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX,
+};
 
 use super::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use super::list::BeforeArgs;
@@ -14,12 +17,19 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::text::format_count;
 
+/// The keys that only a prefix at or below these selects. Their import would repeat jobs, and undo
+/// logouts.
+const EXPLICIT_PREFIXES: [&str; 4] =
+    [QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX, DELETED_WEB_SESSION_PREFIX];
+
 /// Prints keys or an age list from a backup. Needs neither a cluster nor the server program.
 #[derive(Debug, clap::Args)]
 #[command(
     group = clap::ArgGroup::new("selection").required(true),
     after_help = "The output is that of `hearth kv export` or `hearth age export`. Keys that are \
-        attached to sessions are left out. A key that is not UTF-8 is an error.\n\n\
+        attached to sessions are left out. So are jobs, schedules and web sessions, unless the \
+        prefix begins with hearth/queues/, hearth/schedules/ or web_sessions/. A key that is not \
+        UTF-8 is an error.\n\n\
         Exits with code 1 if nothing matches, or if the backup is corrupt or truncated. The output \
         cannot be imported then."
 )]
@@ -61,6 +71,11 @@ async fn export_keys(
 ) -> Result<(Header, String), Failure> {
     let (mut keys, mut session_keys, mut binary_key) = (0, 0, None);
     let mut offset_ms = 0;
+    let mut unselected_keys = 0;
+    let is_unselected = |key: &[u8]| {
+        let mut others = EXPLICIT_PREFIXES.iter().filter(|other| !prefix.starts_with(**other));
+        others.any(|other| key.starts_with(other.as_bytes()))
+    };
     let header = read_items(file, |item| {
         match item {
             Item::Header { revision, clock_offset_ms } => {
@@ -68,6 +83,7 @@ async fn export_keys(
                 output.json(&Line { begin_export: Some(Begin { revision }), ..Line::default() })?;
             }
             Item::Key { key, .. } if !key.starts_with(prefix.as_bytes()) => {}
+            Item::Key { key, .. } if is_unselected(key) => unselected_keys += 1,
             Item::Key { expiry: Some(SESSION_EXPIRY_MIN..), .. } => session_keys += 1,
             Item::Key { key, expiry, content_type, value, .. } => {
                 let Ok(key) = str::from_utf8(key) else {
@@ -101,6 +117,12 @@ async fn export_keys(
     }
     if session_keys > 0 {
         output.note(&format!("{} left out", format_count(session_keys, "session key")));
+    }
+    if unselected_keys > 0 {
+        output.note(&format!(
+            "{} of jobs, schedules and web sessions left out. Export those by their own prefix",
+            format_count(unselected_keys, "key")
+        ));
     }
     if keys == 0 {
         return Err(no_match(&header, &format!("key with the prefix {prefix:?}")));

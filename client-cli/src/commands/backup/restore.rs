@@ -28,9 +28,20 @@ pub struct Restore {
     /// Keep API tokens. Tokens revoked after the backup was taken become valid again
     #[arg(long)]
     pub keep_tokens: bool,
-    /// Pause all queues, so that a copy of production runs no jobs
+    /// Keep web sessions. Those logged out after the backup was taken become valid again
     #[arg(long)]
-    pub pause_queues: bool,
+    pub keep_web_sessions: bool,
+    /// Pause all queues and schedules until `hearth queue resume --all`, so that no job that has
+    /// completed since the backup runs again unasked [default: true]
+    #[arg(
+        long,
+        value_name = "true|false",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_possible_values = true
+    )]
+    pub pause_queues: Option<bool>,
     /// Proceed even if the system clock makes the data 28 or more days old
     #[arg(long)]
     pub trust_clock: bool,
@@ -55,6 +66,7 @@ impl Restore {
             data_dir,
             name,
             keep_tokens,
+            keep_web_sessions,
             trust_clock,
             keep_revision,
             skip_hash_check,
@@ -63,12 +75,15 @@ impl Restore {
         let file = before.resolve(file, output).await?;
         let flags =
             ["restore".into(), "--data-dir".into(), data_dir.into(), "--name".into(), name.into()];
+        let pause_flag = pause_queues
+            .map(|is_paused| if is_paused { "--pause-queues" } else { "--pause-queues=false" });
         // `--` keeps a file name that starts with a dash from being parsed as a flag.
         Err(program.exec(
             flags
                 .into_iter()
                 .chain(keep_tokens.then(|| "--keep-tokens".into()))
-                .chain(pause_queues.then(|| "--pause-queues".into()))
+                .chain(keep_web_sessions.then(|| "--keep-web-sessions".into()))
+                .chain(pause_flag.map(Into::into))
                 .chain(trust_clock.then(|| "--trust-clock".into()))
                 .chain(keep_revision.then(|| "--keep-revision".into()))
                 .chain(skip_hash_check.then(|| "--skip-hash-check".into()))

@@ -5,7 +5,8 @@ use std::path::PathBuf;
 use crate::support::failure::Failure;
 use crate::support::program::ProgramArgs;
 
-/// Authorizes a one-time bootstrap of a new cluster on an empty node with `bootstrap = "manual"`.
+/// Authorizes a one-time bootstrap of a new cluster on an empty node that waits, because of
+/// `bootstrap = "manual"` or because backups exist.
 ///
 /// Runs the server program's `bootstrap`.
 #[derive(Debug, clap::Args)]
@@ -21,6 +22,9 @@ pub struct Bootstrap {
     /// Keep the cluster in this directory, although it formed unattended beside an older one
     #[arg(long)]
     pub confirm: bool,
+    /// Keep waiting if an initial member finds backups in its backup.directory. For installers
+    #[arg(long, conflicts_with = "confirm")]
+    pub unless_backups: bool,
     #[command(flatten)]
     program: ProgramArgs,
 }
@@ -29,6 +33,11 @@ impl Bootstrap {
     /// Replaces this process with the server program. Returns only if that fails.
     pub fn run(self) -> Failure {
         let flags = ["bootstrap".into(), "--data-dir".into(), self.data_dir.into()];
-        self.program.exec(flags.into_iter().chain(self.confirm.then(|| "--confirm".into())))
+        self.program.exec(
+            flags
+                .into_iter()
+                .chain(self.confirm.then(|| "--confirm".into()))
+                .chain(self.unless_backups.then(|| "--unless-backups".into())),
+        )
     }
 }

@@ -234,14 +234,13 @@ async fn bootstraps_from_newest_backup_only_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
+async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_locks() {
     let (mut cluster, admin) = start_single_node(&[]).await;
     let app = admin.create_token(json!({ "name": "app", "role": "write" })).await;
     let session = admin.open_session().await;
     let (acquire, idempotency_header) =
         (format!("PUT /v1/locks/job?session={session}"), [("idempotency-key", "first")]);
     assert_eq!(admin.send(&acquire, &idempotency_header, "").await.status, 200);
-    admin.send_ok(&format!("PUT /v1/kv/owner?session={session}"), "x").await;
     admin.send_ok("PUT /v1/kv/kept", "x").await;
     hearth(&cluster, "backup save b").expect_code(0);
     admin.send_ok("DELETE /v1/tokens/app", "").await;
@@ -252,7 +251,7 @@ async fn repeated_restore_does_not_reuse_fencing_tokens_or_revive_sessions() {
         let flag = if keeps_tokens { " --keep-tokens" } else { "" };
         let report = hearth_on_data_dir(&cluster, 0, &format!("backup restore b --name n1{flag}"))
             .expect_code(0);
-        assert_contains(&report, ["Kept: keys 1,", "sessions 1, locks 1, session keys 1"]);
+        assert_contains(&report, ["Kept: keys 1,", "sessions 1, locks 1, session keys 0"]);
         assert_eq!(report.contains("warning: tokens that were revoked"), keeps_tokens, "{report}");
         cluster.restart(0).await.unwrap();
         assert_eq!(app.status("GET /v1/kv/kept").await, if keeps_tokens { 200 } else { 401 });

@@ -52,6 +52,7 @@ mod peer_port;
 #[cfg(target_os = "linux")]
 mod power_loss;
 mod recovery;
+mod restore;
 mod revocation;
 mod security;
 mod snapshot;

@@ -120,7 +120,7 @@ impl BackupLocation {
 
 impl BackupDirectory {
     /// Lists the scheduled backups whose names begin with `prefix`.
-    pub(super) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
+    pub(crate) async fn list(&self, prefix: &str) -> anyhow::Result<Vec<Entry>> {
         let mut entries = match self {
             #[cfg(feature = "s3")]
             Self::S3(location) => location.list_starting_with(prefix).await?,

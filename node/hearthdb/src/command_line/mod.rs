@@ -15,7 +15,9 @@ use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Source;
 use crate::config::{help, otel, removed, resolve, values, variables};
 use crate::dev::options::DevOptions;
-use crate::node::recovery::{BootstrapOptions, RecoverOptions, RestoreOptions};
+use crate::node::recovery::bootstrap::BootstrapOptions;
+use crate::node::recovery::recover::RecoverOptions;
+use crate::node::recovery::restore::RestoreOptions;
 
 /// Run one node of a Hearth cluster: this program's endpoints and a replicated key-value store.
 ///
@@ -69,7 +71,7 @@ pub enum Action {
     /// Run a multi-node development cluster on this machine
     Dev(DevOptions),
     /// Allow a node with an empty data directory to bootstrap a new cluster. Required if the node
-    /// is configured with bootstrap = "manual"
+    /// is configured with bootstrap = "manual", or if backups exist
     Bootstrap(BootstrapOptions),
     /// Restore a backup into an empty data directory as a node of a new cluster
     Restore(RestoreOptions),

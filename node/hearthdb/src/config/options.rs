@@ -77,6 +77,9 @@ pub struct NodeOptions {
     /// Zero if no backup is expected.
     pub(crate) backup_age_max: Duration,
     pub(crate) bootstrap_backup: Option<BackupLocation>,
+    pub(crate) bootstrap_pauses_queues: bool,
+    /// The location whose backups keep an empty node from creating a cluster by itself.
+    pub(crate) earlier_backups: Option<BackupLocation>,
     /// If set, damaged data is replaced by rejoining the cluster.
     pub(crate) rejoin: bool,
     pub(crate) rejoin_if_removed: bool,
@@ -113,6 +116,7 @@ pub(crate) struct EtcdOptions {
     /// `None` to advertise the listen address.
     pub(crate) advertise: Option<String>,
     pub(crate) progress_notify_interval: Duration,
+    pub(crate) allows_lossy_snapshots: bool,
 }
 
 impl NodeOptions {
@@ -195,6 +199,7 @@ impl NodeOptions {
                     listen: listen.clone(),
                     advertise: s.etcd_advertise.clone().or_else(|| derive_advertise(s, listen)),
                     progress_notify_interval: s.etcd_progress_notify_interval,
+                    allows_lossy_snapshots: s.etcd_allow_lossy_snapshots,
                 }
             }),
             metrics_listen: s.etcd_metrics_listen.clone().filter(|_| cfg!(feature = "etcd")),
@@ -210,6 +215,10 @@ impl NodeOptions {
                 backup_interval(s).unwrap_or(MANUAL_BACKUP_INTERVAL).saturating_mul(2)
             }),
             bootstrap_backup: s.bootstrap_backup.clone(),
+            bootstrap_pauses_queues: s.bootstrap_pause_queues,
+            earlier_backups: backup_location(s).filter(|_| {
+                s.bootstrap != Bootstrap::IgnoreBackups && s.bootstrap_backup.is_none()
+            }),
             rejoin: s.rejoin,
             rejoin_if_removed: s.cluster_rejoin_if_removed,
             is_compute_only: s.compute_only,
@@ -335,6 +344,10 @@ fn security_files(s: &Settings, http_address: &str) -> SecurityFiles {
     }
 }
 
+fn backup_location(s: &Settings) -> Option<BackupLocation> {
+    s.backup_directory.clone().or_else(|| s.backup_default_directory.clone())
+}
+
 fn backup_interval(s: &Settings) -> Option<Duration> {
     let has_default = s.backup_default_directory.is_some() && !s.compute_only;
     s.backup_interval.or(has_default.then_some(DEFAULT_BACKUP_INTERVAL))
@@ -346,8 +359,7 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
         return Ok(None);
     };
 
-    let Some(directory) = s.backup_directory.clone().or_else(|| s.backup_default_directory.clone())
-    else {
+    let Some(directory) = backup_location(s) else {
         return reject("backup.directory", "is required when backup.interval is set");
     };
     if interval < BACKUP_INTERVAL_MIN {
@@ -453,6 +465,8 @@ fn store_options(s: &Settings) -> StoreOptions {
                 Some(_) => DISCOVERY_PERIOD,
                 None => LOCAL_DISCOVERY_PERIOD,
             },
+            // The rest is set at startup.
+            ..BootstrapPolicy::default()
         },
         peer_advertise: s.advertised_peer_address(),
         // Loaded at startup.

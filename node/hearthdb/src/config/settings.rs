@@ -21,7 +21,7 @@ use ipnet::IpNet;
 use crate::backups::location::BackupLocation;
 use crate::config::help;
 use crate::config::values::{
-    Bootstrap, InitialCluster, ToToml, parse_bootstrap, parse_log_level, parse_origin,
+    Bootstrap, InitialCluster, ToToml, parse_bool, parse_bootstrap, parse_log_level, parse_origin,
     parse_peer_address, parse_percent, parse_role, parse_size,
 };
 use crate::settings::parse_duration;
@@ -128,15 +128,21 @@ keys! {
         #[arg(value_name = "NAME=HOST:PORT,…")]
         pub initial_cluster: Option<InitialCluster>,
         /// Bootstrap policy for empty nodes: auto creates a cluster as soon as the initial members
-        /// agree that none exists; manual waits for `hearth cluster bootstrap`, so that a node that
-        /// lost its disk never creates a second cluster
-        #[arg(default_value = "auto", value_name = "auto|manual", value_parser = parse_bootstrap)]
+        /// agree that none exists, unless one finds backups in backup.directory; ignore-backups does so
+        /// even then; manual waits for `hearth cluster bootstrap`, so that a node that lost its disk
+        /// never creates a second cluster
+        #[arg(default_value = "auto", value_name = "POLICY", value_parser = parse_bootstrap)]
         pub bootstrap: Bootstrap,
         /// Bootstrap the cluster from this backup: a file or s3:// URL, or a directory or prefix
         /// whose newest scheduled backup is used. Overrides manual bootstrap. Ignored while any node
         /// in initial_cluster has data
         #[arg(value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
+        /// Pause all queues and schedules of a cluster that starts from bootstrap_backup, until
+        /// `hearth queue resume --all`. With false, jobs that have completed since run again at once
+        #[arg(alias = "pause-queues", default_value = "true", value_name = "true|false")]
+        #[arg(action = clap::ArgAction::Set, value_parser = parse_bool)]
+        pub bootstrap_pause_queues: bool,
         /// Comma-separated peer addresses of an existing cluster for an empty node to join. At
         /// least one must be reachable. Ignored once the node has joined. A compute-only node only
         /// follows that cluster's access policy
@@ -524,6 +530,9 @@ keys! {
         /// 4096. Every node applies the leader's value, so use the same on all
         #[arg(default_value_t = 128, value_name = "N")]
         pub etcd_txn_operations_max: usize,
+        /// Serve `etcdctl snapshot save` even if the snapshot loses age lists, TTLs or indexes, which
+        /// etcd's format cannot hold
+        pub etcd_allow_lossy_snapshots: bool,
 
         /// Interval between scheduled backups. Use the same value on every node; one node writes
         /// each backup [default: no backups]

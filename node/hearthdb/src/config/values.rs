@@ -43,7 +43,11 @@ impl_to_toml! {
     String: |text| text.clone();
     PathBuf: |path| path.display().to_string();
     BackupLocation: |location| location.to_string();
-    Bootstrap: |mode| match mode { Bootstrap::Auto => "auto", Bootstrap::Manual => "manual" };
+    Bootstrap: |mode| match mode {
+        Bootstrap::Auto => "auto",
+        Bootstrap::Manual => "manual",
+        Bootstrap::IgnoreBackups => "ignore-backups",
+    };
     IpNet: |network| network.to_string();
     LogFormat: |format| format.to_string();
     MemberRole: |role| match role { MemberRole::Voter => "voter", MemberRole::Learner => "learner" };
@@ -73,17 +77,20 @@ fn format_size(bytes: u64) -> String {
 /// The value of `bootstrap`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bootstrap {
-    /// Empty nodes create a cluster as soon as they agree that none exists.
+    /// Empty nodes create a cluster as soon as they agree that none exists, unless one has backups.
     Auto,
     /// Empty nodes also wait for `hearth cluster bootstrap`.
     Manual,
+    /// Like `Auto`, for a cluster whose data is disposable.
+    IgnoreBackups,
 }
 
 pub(super) fn parse_bootstrap(text: &str) -> Result<Bootstrap, String> {
     match text {
         "auto" => Ok(Bootstrap::Auto),
         "manual" => Ok(Bootstrap::Manual),
-        _ => Err("must be auto or manual".to_owned()),
+        "ignore-backups" => Ok(Bootstrap::IgnoreBackups),
+        _ => Err("must be auto, manual or ignore-backups".to_owned()),
     }
 }
 

@@ -181,9 +181,11 @@ impl Node {
         for name in PER_NODE_VARIABLES {
             command.env_remove(name);
         }
-        // A development cluster needs no warning about backups.
-        let age_max = "HEARTH_BACKUP_AGE_MAX";
-        command.env(age_max, std::env::var_os(age_max).unwrap_or_else(|| "0s".into()));
+        // The data of a development cluster is disposable, so backups neither warn nor block it.
+        let defaults = [("HEARTH_BACKUP_AGE_MAX", "0s"), ("HEARTH_BOOTSTRAP", "ignore-backups")];
+        for (name, default) in defaults {
+            command.env(name, std::env::var_os(name).unwrap_or_else(|| default.into()));
+        }
         command
     }
 }

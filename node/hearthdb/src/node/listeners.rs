@@ -142,6 +142,7 @@ fn start_etcd(
     node.etcd_url.get_or_init(|| url);
     let state = ListenerState {
         progress_notify_interval: etcd.progress_notify_interval,
+        allows_lossy_snapshots: etcd.allows_lossy_snapshots,
         body_timeout: options.request_limits.body_timeout,
         write_timeout: options.request_limits.write_timeout,
         peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::http::HeaderValue;
 use hearthdb_http::routes;
-use hearthdb_raft::{RaftStore, StoreOptions};
+use hearthdb_raft::{RaftStore, RestorePolicy, StoreOptions};
 use hearthdb_server::request::admission::AdmissionGate;
 use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
@@ -21,7 +21,8 @@ use tokio::net::TcpListener;
 use crate::backups;
 use crate::config::options::NodeOptions;
 use crate::jobs::{leader_clock, members};
-use crate::node::recovery;
+use crate::node::recovery::bootstrap::has_backups;
+use crate::node::recovery::restore::restore_at_startup;
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -33,21 +34,32 @@ pub(super) async fn open_store(
     peer_listener: TcpListener,
 ) -> anyhow::Result<RaftStore> {
     let http_advertise = options.http_advertise.clone();
-    let store_options = StoreOptions {
+    let mut store_options = StoreOptions {
         http_advertise: http_advertise.unwrap_or_else(|| http_address.to_string()),
         peer_security: security.peers.clone(),
         tracer: state.tracer.clone(),
         ..options.store.clone()
     };
+    store_options.bootstrap.wait_reason = state.store.wait_reason.clone();
     // A node without a cluster may wait indefinitely for other nodes, or for the operator's next
     // command.
-    if !options.rejoin && matches!(stored_name(&store_options.data_dir), Ok(None)) {
+    let is_empty = matches!(stored_name(&store_options.data_dir), Ok(None));
+    if !options.rejoin && is_empty {
         notify("READY=1\nSTATUS=waiting to bootstrap or join a cluster");
+    }
+    if let Some(location) = &options.earlier_backups
+        && is_empty
+        && store_options.may_bootstrap()
+        && has_backups(location).await
+    {
+        store_options.bootstrap.backups = Some(location.to_string());
     }
     if let Some(backup) = &options.bootstrap_backup
         && RaftStore::wait_until_ready_to_bootstrap(&store_options, &peer_listener).await?
     {
-        recovery::restore_at_startup(backup, &store_options).await?;
+        let pauses_queues = options.bootstrap_pauses_queues;
+        let policy = RestorePolicy { pauses_queues, ..RestorePolicy::default() };
+        restore_at_startup(backup, policy, &store_options).await?;
     }
     if options.rejoin {
         hearthdb_raft::rejoin(&store_options).await?;

@@ -22,7 +22,10 @@ use crate::config::options::NodeOptions;
 use crate::config::{descriptors, early_log};
 use crate::dev;
 use crate::error::{NodeError, format_error_chain};
-use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT, recovery};
+use crate::node::recovery::bootstrap::bootstrap;
+use crate::node::recovery::recover::recover;
+use crate::node::recovery::restore::restore;
+use crate::node::{self, Host, RUNTIME_SHUTDOWN_TIMEOUT};
 use crate::process::exit::NodeLog;
 
 /// Exit code when SIGINT aborts the shutdown. It matches what shells report for a process killed by
@@ -87,9 +90,9 @@ fn main(app: App) -> ExitCode {
         Action::Dev(options) => {
             run(dev::run(options, program.has_listener(), app.dev.unwrap_or(|_| Ok(()))))
         }
-        Action::Bootstrap(options) => recovery::bootstrap(&options).and_then(|text| print(&text)),
-        Action::Restore(options) => run(recovery::restore(options)).and_then(|text| print(&text)),
-        Action::Recover(options) => run(recovery::recover(options)).and_then(|text| print(&text)),
+        Action::Bootstrap(options) => bootstrap(&options).and_then(|text| print(&text)),
+        Action::Restore(options) => run(restore(options)).and_then(|text| print(&text)),
+        Action::Recover(options) => run(recover(options)).and_then(|text| print(&text)),
         Action::Node(options) => runtime::new("application").map_err(Into::into).and_then(|it| {
             let result = run(run_node(app, *options, it.handle().clone()).map(Ok));
             it.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);

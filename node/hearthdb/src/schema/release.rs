@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use hearthdb_api::tables::TableInfo;
+use hearthdb_model::keys::RELEASES_KEY;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::{Code, Error, Key, Result, Transaction};
 use serde::{Deserialize, Serialize};
@@ -21,7 +22,7 @@ use crate::schema::{Schema, Step, catalog};
 
 /// The latest builds that have passed the row check, in the order of their first start. The nodes of
 /// Hearth 0.7.0 take the order of the versions from it.
-pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new("hearth/releases");
+pub(super) const RELEASES: Key<Vec<ReleaseRecord>> = Key::new(RELEASES_KEY);
 const RELEASES_MAX: usize = 1000;
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The beginning of an executable has its build ID, the linker's hash of all of it. Without one, it still

@@ -115,12 +115,10 @@ pub async fn ready_checks(node: &NodeState) -> Vec<Check> {
         return checks;
     }
     let Some(store) = node.store.get() else {
-        checks.push((
-            "store",
-            Err("waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the \
-                 state"
-                .to_owned()),
-        ));
+        let starting =
+            "waiting for cluster bootstrap (see `hearth cluster bootstrap`), or loading the state";
+        let reason = node.store.wait_reason.borrow().clone();
+        checks.push(("store", Err(reason.unwrap_or_else(|| starting.to_owned()))));
         return checks;
     };
     checks.extend(store.ready_checks().await);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::sync::SetOnce;
+use tokio::sync::{SetOnce, watch};
 use tokio::time::timeout;
 
 use crate::request::admission::AdmissionGate;
@@ -15,12 +15,15 @@ pub struct StoreCell {
     request_timeout: Duration,
     /// Whether the cell stays empty.
     pub is_compute_only: bool,
+    /// The reason why the store does not open without an operator, if that is known. It is public.
+    pub wait_reason: watch::Sender<Option<String>>,
 }
 
 impl StoreCell {
     /// Creates an empty cell.
     pub fn new(request_timeout: Duration, is_compute_only: bool) -> Self {
-        Self { store: SetOnce::new(), request_timeout, is_compute_only }
+        let wait_reason = watch::Sender::new(None);
+        Self { store: SetOnce::new(), request_timeout, is_compute_only, wait_reason }
     }
 
     /// Fails with 503 if this node will never have a store.
@@ -55,11 +58,10 @@ impl StoreCell {
         }
         self.check_exists()?;
         timeout(self.request_timeout, self.store.wait()).await.map_err(|_| {
-            Problem::new(
-                Code::NoLeader,
-                "this node is starting: it is waiting for the cluster to form or loading its \
-                     state. Retry later",
-            )
+            let starting = "this node is starting: it is waiting for the cluster to form or loading \
+                            its state. Retry later";
+            let reason = self.wait_reason.borrow().clone();
+            Problem::new(Code::NoLeader, reason.unwrap_or_else(|| starting.to_owned()))
         })
     }
 }

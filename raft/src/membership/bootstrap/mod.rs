@@ -44,11 +44,13 @@
 //! node that lost its disk would return as an empty member of the same cluster.
 //!
 //! **Known limitations.**
-//! - If all listed members lose their disks, they form a new cluster unless the policy is manual.
+//! - If all listed members lose their disks, they form a new cluster, unless the policy is manual or
+//!   one of them has [backups].
 //! - If the bootstrap node loses its disk before the first term, the nodes that it has admitted wait
 //!   until their disks are emptied too.
 
 pub(crate) mod admission;
+mod backups;
 pub(crate) mod policy;
 
 use std::io;
@@ -58,7 +60,7 @@ use futures_util::future::join_all;
 use hearthdb_io::codec;
 use hearthdb_state::command::level::{LEVEL_LATEST, LEVEL_OLDEST};
 use hearthdb_state::types::member::Member;
-use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, Identity};
+use hearthdb_storage::disk::data_dir::{BootstrapRequest, Identity, read_bootstrap_request};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -126,6 +128,15 @@ pub(crate) enum Discovery {
     Reserved(Identity),
 }
 
+/// The contents that the bootstrap node would give a new cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// None, which the [`BootstrapPolicy`] may leave to an operator.
+    EmptyCluster,
+    /// Those of a backup.
+    Restore,
+}
+
 /// A listed member, with its bootstrap status and its protocol version.
 type PeerStatus<'a> = (&'a Member, Result<(BootstrapResponseV1, u16), CallError>);
 
@@ -143,19 +154,21 @@ pub(crate) async fn form_or_join(
             _ => node.form_cluster().await,
         }
     };
-    tokio::select! {
+    let joined = tokio::select! {
         joined = joined => joined,
         never = node.serve_status(listener) => match never {},
-    }
+    };
+    node.policy.wait_reason.send_replace(None);
+    joined
 }
 
-/// Waits until `node`, the bootstrap node, is allowed to bootstrap, or has found a cluster.
+/// Waits until `node`, the bootstrap node, could restore a backup, or has found a cluster.
 pub(crate) async fn discover(
     node: EmptyNode,
     listener: &TcpListener,
 ) -> Result<Discovery, BootstrapError> {
     tokio::select! {
-        discovery = node.wait_for_agreement() => discovery,
+        discovery = node.wait_for_agreement(Purpose::Restore) => discovery,
         never = node.serve_status(listener) => match never {},
     }
 }
@@ -209,19 +222,18 @@ impl EmptyNode {
         Ok(identity)
     }
 
-    /// Returns whether an operator has run `hearth cluster bootstrap`.
-    fn is_requested(&self) -> bool {
-        self.client.dir.path().join(BOOTSTRAP_FILE).exists()
+    /// Returns the permission from `hearth cluster bootstrap`, if that has run.
+    fn request(&self) -> Option<BootstrapRequest> {
+        read_bootstrap_request(self.client.dir.path())
     }
 
     /// Forms the cluster. Runs on the bootstrap node.
     async fn form_cluster(&self) -> Result<Identity, BootstrapError> {
-        let level = match self.wait_for_agreement().await? {
+        let level = match self.wait_for_agreement(Purpose::EmptyCluster).await? {
             Discovery::NoCluster { level } => level,
             Discovery::Reserved(reservation) => return Ok(reservation),
         };
-        let origin =
-            if self.is_requested() { ClusterOrigin::Operator } else { ClusterOrigin::Unattended };
+        let origin = self.request().map_or(ClusterOrigin::Unattended, |_| ClusterOrigin::Operator);
         let cluster_id = cluster_id::generate(origin);
         let node_id = self.node_id();
         let others = self.members.iter().map(|(id, _)| *id).filter(|id| *id != node_id).collect();
@@ -231,27 +243,31 @@ impl EmptyNode {
     }
 
     /// Polls the other members until it is certain whether a cluster exists.
-    async fn wait_for_agreement(&self) -> Result<Discovery, BootstrapError> {
+    async fn wait_for_agreement(&self, purpose: Purpose) -> Result<Discovery, BootstrapError> {
         let (started, mut last_warning) = (Instant::now(), Instant::now());
-        let is_permitted = || !self.policy.is_manual || self.is_requested();
-        if !is_permitted() {
+        let awaits_request = || self.policy.is_manual && self.request().is_none();
+        if purpose == Purpose::EmptyCluster && awaits_request() {
             tracing::info!("{}", self.manual_bootstrap_hint());
         }
         loop {
             let peers = self.query_peers().await;
             let statuses = || peers.iter().filter_map(|(_, status)| status.as_ref().ok());
             let denials = statuses().filter(|(it, _)| !it.indicates_existing_cluster()).count();
-            let empty_nodes = statuses().filter(|(it, _)| *it == BootstrapResponseV1::Empty);
+            let empty_nodes = statuses().filter(|(it, _)| {
+                matches!(it, BootstrapResponseV1::Empty | BootstrapResponseV1::EmptyWithBackups)
+            });
             let levels = empty_nodes.map(|(_, version)| feature_level_for_version(*version));
             if denials == peers.len() && levels.clone().count() + 1 >= quorum(self.members.len()) {
                 if let Some(call) = self.client.registry.foreign_call.borrow().clone() {
                     return Err(BootstrapError::ContactedByExistingCluster(call.caller));
                 }
-                if started.elapsed() >= self.policy.discovery_period && is_permitted() {
+                let is_permitted = purpose == Purpose::Restore
+                    || !awaits_request() && self.member_with_backups(&peers).is_none();
+                if started.elapsed() >= self.policy.discovery_period && is_permitted {
                     return Ok(Discovery::NoCluster { level: levels.fold(LEVEL_LATEST, u16::min) });
                 }
             }
-            match self.reserve_id(&peers).await? {
+            match self.reserve_id(&peers, purpose).await? {
                 Ok(reservation) => return Ok(Discovery::Reserved(reservation)),
                 Err(reason) => warn_periodically(&mut last_warning, &reason),
             }
@@ -292,7 +308,7 @@ impl EmptyNode {
                 Err(_) => {}
             }
             if should_search {
-                match self.reserve_id(&self.query_peers().await).await? {
+                match self.reserve_id(&self.query_peers().await, Purpose::EmptyCluster).await? {
                     Ok(reservation) => return Ok(reservation),
                     Err(reason) => warn_periodically(&mut last_warning, &reason),
                 }
@@ -307,11 +323,12 @@ impl EmptyNode {
     async fn reserve_id(
         &self,
         peers: &[PeerStatus<'_>],
+        purpose: Purpose,
     ) -> Result<Result<Identity, String>, BootstrapError> {
         let (mut addresses, mut missing) = (Vec::new(), Vec::new());
         for (member, status) in peers {
             match status.as_ref().map(|(status, _)| status) {
-                Ok(BootstrapResponseV1::Empty) => {}
+                Ok(BootstrapResponseV1::Empty | BootstrapResponseV1::EmptyWithBackups) => {}
                 // The next poll accepts the invitation.
                 Ok(BootstrapResponseV1::Invited { .. }) => return Ok(Err("invited".to_owned())),
                 Ok(BootstrapResponseV1::ListMismatch(list)) => {
@@ -321,6 +338,17 @@ impl EmptyNode {
                 Err(error) => missing.push(describe_unreachable(member, error)),
             }
         }
+        if addresses.is_empty()
+            && purpose == Purpose::EmptyCluster
+            && let Some(holder) = self.member_with_backups(peers)
+        {
+            let mut reason = self.report_backups(holder);
+            if !missing.is_empty() {
+                reason = format!("{reason}; missing={}", missing.join("; "));
+            }
+            return Ok(Err(reason));
+        }
+        self.policy.wait_reason.send_replace(None);
         if addresses.is_empty() {
             return Ok(Err(self.describe_bootstrap_wait(&missing)));
         }
@@ -425,7 +453,7 @@ impl EmptyNode {
 
     async fn handle_connection(&self, stream: TcpStream) -> io::Result<()> {
         let local = LocalIdentity { cluster_id: 0, node_id: 0, name: self.name() };
-        let Some(InboundConnection { mut reader, mut writer, .. }) =
+        let Some(InboundConnection { handshake, mut reader, mut writer, .. }) =
             accept_handshake(stream, &local, &self.client.registry).await?
         else {
             return Ok(());
@@ -441,7 +469,7 @@ impl EmptyNode {
         let response = match self.fence.lock().try_deny() {
             Err(cluster_id) => BootstrapResponseV1::Member { cluster_id },
             Ok(()) if request.members == members_to_wire(&self.members) => {
-                BootstrapResponseV1::Empty
+                self.empty_status(handshake.negotiated_version())
             }
             Ok(()) => BootstrapResponseV1::ListMismatch(format_members(&self.members)),
         };

@@ -7,19 +7,25 @@ use hearthdb_state::command::level::LEVEL_12;
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::membership_codec::MemberAddressV1;
 use hearthdb_storage::disk::data_dir::DataDirError;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Interval between log messages while a node is waiting.
 pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Conditions for bootstrapping, in addition to the agreement of the other initial members.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct BootstrapPolicy {
     /// Whether to wait for
     /// [`request_bootstrap`](hearthdb_storage::disk::data_dir::request_bootstrap).
     pub is_manual: bool,
     /// Time to listen for members of an existing cluster before bootstrapping.
     pub discovery_period: Duration,
+    /// This node's backup location, if it has backups. Only an operator then creates a cluster.
+    pub backups: Option<String>,
+    /// Receives the reason while the backups of any initial member prevent a new cluster. It has no
+    /// path or URL, so a public probe may show it.
+    pub wait_reason: watch::Sender<Option<String>>,
 }
 
 /// An error that prevents a node from bootstrapping or joining a cluster.

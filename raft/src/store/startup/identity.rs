@@ -153,13 +153,13 @@ pub(super) fn empty_node(
     invited_to: Option<u128>,
 ) -> Result<EmptyNode, BootstrapError> {
     let members = assign_ids(&options.name, &options.initial_cluster)?;
-    let (fence, policy) = (Mutex::default(), options.bootstrap);
-    Ok(EmptyNode { client, members, invited_to, fence, policy })
+    let policy = options.bootstrap.clone();
+    Ok(EmptyNode { client, members, invited_to, fence: Mutex::default(), policy })
 }
 
 impl StoreOptions {
     /// Returns whether an empty node takes part in a bootstrap, as opposed to only joining.
-    pub(crate) fn may_bootstrap(&self) -> bool {
+    pub fn may_bootstrap(&self) -> bool {
         let list = &self.initial_cluster;
         self.join.is_empty() && (list.is_empty() || list.iter().any(|it| it.name == self.name))
     }

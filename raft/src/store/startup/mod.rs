@@ -28,8 +28,7 @@ use hearthdb_storage::disk::staging_dir;
 use prometheus::Registry;
 
 use crate::consensus::state_machine::latest_membership;
-use crate::membership::bootstrap::policy::BootstrapPolicy;
-use crate::membership::bootstrap::{self, Discovery, EmptyNode};
+use crate::membership::bootstrap::{self, Discovery};
 use crate::store::RaftStore;
 use crate::store::errors::{OpenError, run_blocking};
 use crate::store::options::{self, StoreOptions};
@@ -77,7 +76,7 @@ impl RaftStore {
     /// instead.
     ///
     /// Returns `false` if the node already belongs to a cluster, is configured to join one, has
-    /// found one, or is not the bootstrap node. A manual bootstrap policy is ignored.
+    /// found one, or is not the bootstrap node. A manual policy and backups are ignored.
     ///
     /// # Errors
     /// See [`RaftStore::open`].
@@ -98,8 +97,7 @@ impl RaftStore {
             }
             let dir = Arc::new(dir);
             let client = options.join_client(Arc::clone(&dir), &options.new_peer_registry());
-            let policy = BootstrapPolicy { is_manual: false, ..options.bootstrap };
-            let node = EmptyNode { policy, ..identity::empty_node(options, client, None)? };
+            let node = identity::empty_node(options, client, None)?;
             let discover = Box::pin(async { Ok(bootstrap::discover(node, listener).await?) });
             Ok(matches!(
                 storage::while_in_place(&dir, None, discover).await?,

@@ -17,9 +17,10 @@ use crate::fixture::{
 };
 
 /// Restores the backup that [`save_backup`] took of `source` into the first node of `target`, which
-/// must not have been started.
+/// must not have been started. A pause would add a key, and so change the hash.
 fn restore(source: &Cluster, target: &Cluster) -> Printed {
-    let mut command = hearth_command(source, "backup restore b --name n1 --data-dir");
+    let mut command =
+        hearth_command(source, "backup restore b --pause-queues=false --name n1 --data-dir");
     Printed::new(command.arg(&target.node(0).data_dir).output())
 }
 

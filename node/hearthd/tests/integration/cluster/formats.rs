@@ -120,6 +120,21 @@ async fn opens_the_data_directory_of_every_release() {
     }
 }
 
+/// Checks and removes what the recorded responses to a restored backup do not show.
+async fn end_sessions_and_pause(node: &Node) {
+    let client = node.client.patient();
+    client.assert_value("base/session", "attached").await;
+    client.assert_value("hearth/queues/paused", "null").await;
+    client.send_ok("DELETE /v1/kv/hearth/queues/paused", "").await;
+    // The key's session and an empty lease. The session that only waited for a lock has ended.
+    let sessions = client.send_ok("GET /v1/sessions", "").await;
+    let sessions = sessions["items"].as_array().unwrap();
+    assert!((1..=2).contains(&sessions.len()), "{sessions:?}");
+    for session in sessions {
+        client.send_ok(&format!("DELETE /v1/sessions/{}", session["session"]), "").await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restores_the_backup_of_every_release() {
     for release in releases() {
@@ -128,6 +143,7 @@ async fn restores_the_backup_of_every_release() {
             .args(["restore", "--keep-tokens", "--trust-clock", "--name=n1", "--data-dir"])
             .args([&cluster.node(0).data_dir, &release.join("backup")]));
         cluster.restart(0).await.unwrap();
+        end_sessions_and_pause(cluster.node(0)).await;
         assert_recorded_responses(cluster.node(0), &release.join("backup.jsonl")).await;
         let status = cluster.node(0).client.get("v1/cluster").await.unwrap().json().unwrap();
         assert_eq!(status["level"], status["members"][0]["level_max"], "{release:?}");

@@ -37,12 +37,14 @@ pub(crate) enum BootstrapResponseV1 {
     FormedWith { cluster_id: u128, members: String },
     /// Not sent since protocol version 13. Its number must not be reused.
     Restored,
+    /// Like [`Self::Empty`], but the responder has found backups. Since protocol version 17.
+    EmptyWithBackups,
 }
 
 impl BootstrapResponseV1 {
     /// Returns whether the response indicates that a cluster exists.
     pub(crate) fn indicates_existing_cluster(&self) -> bool {
-        !matches!(self, Self::Empty | Self::ListMismatch(_))
+        !matches!(self, Self::Empty | Self::EmptyWithBackups | Self::ListMismatch(_))
     }
 }
 

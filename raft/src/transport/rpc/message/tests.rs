@@ -340,6 +340,7 @@ fn membership_responses() -> Samples<ResponseV1> {
             BootstrapResponseV1::FormedWith { cluster_id: 258, members: "a=h:1".into() },
         ),
         ("bootstrap restored", BootstrapResponseV1::Restored),
+        ("bootstrap empty with backups", BootstrapResponseV1::EmptyWithBackups),
     ];
     let joins = vec![
         ("join redirect", JoinResponse::Redirect("h:1".into())),

@@ -28,7 +28,7 @@ use crate::state::row::Row;
 use crate::state::usage::SessionIndex;
 
 /// The prefix of the internal keys that hold sessions, by ID.
-const SESSION_PREFIX: &str = "\u{0}hearth/session/";
+pub const SESSION_PREFIX: &str = "\u{0}hearth/session/";
 
 /// A session.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,7 +107,8 @@ impl Record {
     }
 }
 
-fn session_key(id: u64) -> Key {
+/// Returns the internal key that holds the session with this ID.
+pub fn session_key(id: u64) -> Key {
     format!("{SESSION_PREFIX}{id:016x}").into()
 }
 

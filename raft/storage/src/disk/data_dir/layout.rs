@@ -24,7 +24,7 @@ pub const REFUSAL_FILE: &str = "shortened";
 pub const SUPERSEDED_FILE: &str = "superseded";
 /// An empty file that overrides [`SUPERSEDED_FILE`]; see [`confirm_cluster`](super::confirm_cluster).
 pub const CONFIRMED_FILE: &str = "confirmed";
-/// An empty file that permits one bootstrap; see [`request_bootstrap`](super::request_bootstrap).
+/// A file that permits one bootstrap; see [`request_bootstrap`](super::request_bootstrap).
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
 /// File that holds the [identity](super::Identity).
 pub const IDENTITY_FILE: &str = "identity.json";

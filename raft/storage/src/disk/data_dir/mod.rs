@@ -57,7 +57,9 @@ pub use crate::disk::data_dir::layout::{
     SUPERSEDED_FILE, is_system_entry,
 };
 pub(crate) use crate::disk::data_dir::layout::{IDENTITY_COPY_FILE, SPARE_DIR};
-pub use crate::disk::data_dir::operator::{confirm_cluster, request_bootstrap};
+pub use crate::disk::data_dir::operator::{
+    BootstrapRequest, confirm_cluster, read_bootstrap_request, request_bootstrap,
+};
 
 /// Interval at which an idle node checks that its directory is still in place.
 const DISPLACEMENT_POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,6 +1,6 @@
 //! An operator's decisions, which reach a node as files and therefore need no lock.
 
-use std::io;
+use std::io::{self, Write};
 use std::path::Path;
 
 use hearthdb_io::fs;
@@ -12,6 +12,23 @@ use crate::disk::data_dir::{DataDir, create_private_dir, sync_ancestors};
 use crate::disk::files::sync_directory;
 use crate::disk::{marker, upgrade};
 
+/// A permission to bootstrap a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BootstrapRequest {
+    /// The operator wants an empty cluster. The file is empty.
+    Unconditional,
+    /// An installer cannot know whether the cluster has existed before. The file is not empty.
+    UnlessBackups,
+}
+
+/// Returns the permission that [`request_bootstrap`] has left in `path`. An unreadable one is none.
+pub fn read_bootstrap_request(path: &Path) -> Option<BootstrapRequest> {
+    match path.join(BOOTSTRAP_FILE).metadata().ok()?.len() {
+        0 => Some(BootstrapRequest::Unconditional),
+        _ => Some(BootstrapRequest::UnlessBackups),
+    }
+}
+
 /// Permits the node in `path`, which may be running, to bootstrap a cluster once.
 ///
 /// The permission is a file in the data directory, so a node that loses its disk loses the
@@ -19,7 +36,7 @@ use crate::disk::{marker, upgrade};
 ///
 /// # Errors
 /// The directory already belongs to a cluster, holds other files, or cannot be written.
-pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
+pub fn request_bootstrap(path: &Path, request: BootstrapRequest) -> Result<(), DataDirError> {
     if let Some(Identity { cluster_id, .. }) = read_identity(path)? {
         return Err(DataDirError::AlreadyBootstrapped {
             path: path.display().to_string(),
@@ -27,8 +44,13 @@ pub fn request_bootstrap(path: &Path) -> Result<(), DataDirError> {
         });
     }
     DataDir::inspect(path, "")?;
+    let contents = match request {
+        BootstrapRequest::Unconditional => "",
+        BootstrapRequest::UnlessBackups => "unless backups exist\n",
+    };
     create_private_dir(path)
-        .and_then(|()| fs::create(path.join(BOOTSTRAP_FILE))?.sync_all())
+        .and_then(|()| fs::create(path.join(BOOTSTRAP_FILE)))
+        .and_then(|mut file| file.write_all(contents.as_bytes()).and_then(|()| file.sync_all()))
         .and_then(|()| sync_directory(path))
         .and_then(|()| sync_ancestors(path))
         .map_err(DataDirError::io_in(path))

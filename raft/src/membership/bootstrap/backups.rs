@@ -1,0 +1,67 @@
+//! Keeps empty nodes from creating a cluster beside the backups of an earlier one.
+//!
+//! A backup shows that this is not the first day, and that the disks are lost or not mounted. Unless
+//! the location is shared, only the member that wrote the backups has them, and that is seldom the
+//! bootstrap node. Each member therefore reports its own with its status.
+
+use hearthdb_storage::disk::data_dir::BootstrapRequest;
+
+use crate::membership::bootstrap::{EmptyNode, PeerStatus};
+use crate::transport::rpc::message::BootstrapResponseV1;
+
+/// The first protocol version with [`BootstrapResponseV1::EmptyWithBackups`].
+const BACKUPS_VERSION_MIN: u16 = 17;
+
+impl EmptyNode {
+    /// Returns this node's status for a caller with the same member list and protocol `version`.
+    pub(super) fn empty_status(&self, version: u16) -> BootstrapResponseV1 {
+        if self.policy.backups.is_some() && version >= BACKUPS_VERSION_MIN {
+            BootstrapResponseV1::EmptyWithBackups
+        } else {
+            BootstrapResponseV1::Empty
+        }
+    }
+
+    /// Returns the name of a member whose backups prevent a new cluster, preferably this node's.
+    pub(super) fn member_with_backups<'a>(&'a self, peers: &[PeerStatus<'a>]) -> Option<&'a str> {
+        if self.request() == Some(BootstrapRequest::Unconditional) {
+            return None;
+        }
+        if self.policy.backups.is_some() {
+            return Some(self.name());
+        }
+        let (member, _) = peers
+            .iter()
+            .find(|(_, status)| matches!(status, Ok((BootstrapResponseV1::EmptyWithBackups, _))))?;
+        Some(member.name.as_str())
+    }
+
+    /// Publishes that the backups of `holder` prevent a new cluster, and logs that if it is new.
+    /// Returns the message for the log.
+    pub(super) fn report_backups(&self, holder: &str) -> String {
+        let bootstrap_node = self.members.first().map_or("", |(_, member)| &member.name);
+        let describe = |restore_arguments: &str, bootstrap_arguments: &str| {
+            format!(
+                "data_dir is empty, but {holder} has backups, so no new cluster is created. If a \
+                 disk or a member still has the data, mount or start it. To restore a backup, stop \
+                 {holder} and run `hearth backup restore{restore_arguments}` there. To start \
+                 afresh, run `hearth cluster bootstrap{bootstrap_arguments}` on {bootstrap_node}"
+            )
+        };
+        let data_dir = format!(" --data-dir {}", quote(&self.client.dir.path().to_string_lossy()));
+        let restore_arguments = (self.policy.backups.as_deref())
+            .map_or_default(|location| format!(" {}{data_dir} --name {holder}", quote(location)));
+        let bootstrap_arguments =
+            if bootstrap_node == self.name() { data_dir.as_str() } else { "" };
+        let message = describe(&restore_arguments, bootstrap_arguments);
+        if self.policy.wait_reason.send_replace(Some(describe("", ""))).is_none() {
+            tracing::warn!("{message}");
+        }
+        message
+    }
+}
+
+/// Quotes `text` for a shell.
+fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
