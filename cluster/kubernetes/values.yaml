@@ -67,6 +67,8 @@ backups:
 restore:
   # A backup, or a directory whose newest backup is used. It applies only if all volumes are empty.
   from: ''
+  # Whether a restored application's queues and schedules wait for `hearth queue resume --all`.
+  pauseQueues: true
 
 # Learners that run an application's queue workers and singletons, in the StatefulSet NAME-jobs. While
 # there are any, the voters run none. They have the voters' `storage` and `envSecret`.

@@ -217,13 +217,18 @@ def three_volumes(drill):
     drill.follow("Restore a backup", backup=backup, answer="n", fails_with="[y/N]")
     drill.verify()
     backup = drill.await_backup()
-    # An empty cluster forms, and writes its own backups, before the operator notices the loss.
+    volumes = " ".join(f"{PROJECT}_n{number}-data" for number in (1, 2, 3))
+    shell(f"""docker compose kill n1 n2 n3; docker compose rm --force n1 n2 n3
+        docker volume rm {volumes}; docker compose up --detach n1 n2 n3""")
+    wait_until("the wait", lambda: "has backups" in shell("docker compose logs n1"))
+    # After a deliberate deletion, an empty cluster forms, and writes its own backups.
     shell(f"docker compose kill; cluster/down --volumes; {START}")
     drill.await_backup()
     ensure_equal("the keys after the loss", [], drill.call("GET", "/v1/kv")["items"])
     ensure(backup in drill.follow("Find a backup"), f"{backup} is not listed")
     drill.follow("Restore a backup", backup=backup)
     drill.follow("Finish a recovery")
+    drill.follow("Resume the jobs")
     drill.put("three/after", "x")
     drill.passed("a backup is restored after three lost volumes")
 

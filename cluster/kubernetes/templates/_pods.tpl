@@ -227,6 +227,9 @@ env:
 {{- with .Values.restore.from }}
 - {name: HEARTH_BOOTSTRAP_BACKUP, value: {{ quote . }}}
 {{- end }}
+{{- if eq (toString .Values.restore.pauseQueues) "false" }}
+- {name: HEARTH_BOOTSTRAP_PAUSE_QUEUES, value: 'false'}
+{{- end }}
 {{- if .Values.jobs.replicas }}
 - {name: HEARTH_NO_JOBS, value: 'true'}
 {{- end }}

@@ -1,6 +1,7 @@
 {{- /*
 `helm install` runs `hearth cluster bootstrap` on the first member's volume, before any member starts. The
 permission is then a file on that volume, so nothing has to revoke it. Without these hooks, the pods wait.
+They also wait if they find backups, because the release may be installed again after a loss.
 */}}
 {{- $name := include "hearth.name" . }}
 {{- $namespace := .Release.Namespace }}
@@ -41,5 +42,5 @@ metadata:
       env: [{name: HEARTH_DATA_DIR, value: {{ quote . }}}]
       {{- end }}
       # The command refuses a volume that has a cluster from an earlier installation.
-      command: [sh, -c, 'hearth cluster bootstrap{{ if $hasClaim }} || true{{ end }}']
+      command: [sh, -c, 'hearth cluster bootstrap --unless-backups{{ if $hasClaim }} || true{{ end }}']
 {{- end }}
