@@ -483,6 +483,16 @@ groups:
             rejected.
           runbook: docs/runbooks/alerts.md#hearthidempotencytablefull
 
+      # The counter may be above 0 from the start, which increase() would miss.
+      - alert: HearthTaskRestarted
+        expr: |
+          hearth_task_restarts_total > 0
+            unless hearth_task_restarts_total == hearth_task_restarts_total offset 1h
+        labels: {severity: warning}
+        annotations:
+          summary: A background task of {{ $labels.node }} panicked, and was restarted.
+          runbook: docs/runbooks/alerts.md#hearthtaskrestarted
+
       - alert: HearthLogLinesDropped
         expr: increase(hearth_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}

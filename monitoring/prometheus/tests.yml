@@ -521,6 +521,21 @@ tests:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
               runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
 
+  - name: a background task is restarted once
+    interval: 1m
+    input_series:
+      - {series: 'hearth_task_restarts_total{node="n1", component="store"}', values: 0x5 1x70}
+    alert_rule_test:
+      - {alertname: HearthTaskRestarted, eval_time: 3m}
+      - alertname: HearthTaskRestarted
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, node: n1, component: store}
+            exp_annotations:
+              summary: A background task of n1 panicked, and was restarted.
+              runbook: docs/runbooks/alerts.md#hearthtaskrestarted
+      - {alertname: HearthTaskRestarted, eval_time: 70m}
+
   - name: two clusters in one job, a failing backup and an expiring token
     interval: 1m
     input_series:
