@@ -78,8 +78,8 @@ fn exit_codes_distinguish_failure_from_usage_error() {
         ("cpu --user u", 2, "there is no terminal. Pass --password-file"),
         (
             "cpu --user u:s3cret --endpoints 0.0.0.0:1",
-            1,
-            "password is sent to 0.0.0.0:1 unencrypted",
+            2,
+            "password would be sent to 0.0.0.0:1 unencrypted",
         ),
     ] {
         let (code, stdout, stderr) = run(&mut hearth(line));

@@ -1,6 +1,7 @@
 //! The HTTP address of a node.
 
 use std::fmt;
+use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
@@ -12,14 +13,39 @@ const LABEL_BYTES_MAX: usize = 63;
 /// The HTTP address of one node: a host name or IP address, a port, and whether to use TLS.
 ///
 /// Parsed from `host:port`, `http://host:port` or `https://host:port`, with IPv6 addresses in
-/// brackets. Displayed and serialized as `host:port` or `https://host:port`. Host names are
-/// resolved on every connect, so a node can change its IP address.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+/// brackets. Displayed as `host:port` or `https://host:port`, and serialized with the scheme that it
+/// was given. Host names are resolved on every connect, so a node can change its IP address.
+///
+/// Without a scheme, a client uses TLS if [`Options::tls`](crate::options::Options::tls) names a
+/// file. Otherwise it uses plaintext, and sends a token or a password only to loopback.
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Endpoint {
-    is_tls: bool,
+    /// `None` if the address has none.
+    pub(crate) scheme: Option<Scheme>,
     host: String,
     port: u16,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scheme {
+    Http,
+    Https,
+}
+
+/// `http://host:port` equals `host:port`, because both lead to the same listener.
+impl PartialEq for Endpoint {
+    fn eq(&self, other: &Self) -> bool {
+        (self.is_tls(), &self.host, self.port) == (other.is_tls(), &other.host, other.port)
+    }
+}
+
+impl Eq for Endpoint {}
+
+impl Hash for Endpoint {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (self.is_tls(), &self.host, self.port).hash(state);
+    }
 }
 
 /// An error from parsing an endpoint.
@@ -71,7 +97,7 @@ impl Endpoint {
 
     /// Returns whether the endpoint uses TLS (`https://`).
     pub fn is_tls(&self) -> bool {
-        self.is_tls
+        self.scheme == Some(Scheme::Https)
     }
 
     /// Returns `host:port` without a scheme, with brackets around an IPv6 address.
@@ -81,10 +107,10 @@ impl Endpoint {
     }
 }
 
-/// Creates a plaintext endpoint.
+/// Creates an endpoint without a scheme.
 impl From<SocketAddr> for Endpoint {
     fn from(address: SocketAddr) -> Self {
-        Self { is_tls: false, host: address.ip().to_string(), port: address.port() }
+        Self { scheme: None, host: address.ip().to_string(), port: address.port() }
     }
 }
 
@@ -98,7 +124,10 @@ impl TryFrom<String> for Endpoint {
 
 impl From<Endpoint> for String {
     fn from(endpoint: Endpoint) -> Self {
-        endpoint.to_string()
+        match endpoint.scheme {
+            Some(Scheme::Http) => format!("http://{endpoint}"),
+            Some(Scheme::Https) | None => endpoint.to_string(),
+        }
     }
 }
 
@@ -114,14 +143,15 @@ impl FromStr for Endpoint {
         if text.contains(char::is_whitespace) {
             return Err(EndpointError::Whitespace);
         }
-        let (is_tls, address) = match text.split_once("://") {
-            None => (false, text),
+        let (scheme, address) = match text.split_once("://") {
+            None => (None, text),
             Some((scheme, rest)) => {
-                let is_tls = scheme.eq_ignore_ascii_case("https");
-                if !is_tls && !scheme.eq_ignore_ascii_case("http") {
-                    return Err(EndpointError::SchemeUnsupported);
-                }
-                (is_tls, rest.trim_suffix('/'))
+                let scheme = match scheme.to_ascii_lowercase().as_str() {
+                    "http" => Scheme::Http,
+                    "https" => Scheme::Https,
+                    _ => return Err(EndpointError::SchemeUnsupported),
+                };
+                (Some(scheme), rest.trim_suffix('/'))
             }
         };
         let (host, port) = match address.strip_prefix('[') {
@@ -145,7 +175,7 @@ impl FromStr for Endpoint {
             return Err(EndpointError::HostInvalid);
         }
         match port.parse::<u16>() {
-            Ok(port) if port > 0 => Ok(Self { is_tls, host: host.to_owned(), port }),
+            Ok(port) if port > 0 => Ok(Self { scheme, host: host.to_owned(), port }),
             _ => Err(EndpointError::PortInvalid),
         }
     }
@@ -153,7 +183,7 @@ impl FromStr for Endpoint {
 
 impl fmt::Display for Endpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}{}", if self.is_tls { "https://" } else { "" }, self.authority())
+        write!(f, "{}{}", if self.is_tls() { "https://" } else { "" }, self.authority())
     }
 }
 
@@ -178,6 +208,13 @@ mod tests {
             assert_eq!(endpoint.to_string(), displayed, "{text}");
             assert_eq!(endpoint.is_tls(), displayed.starts_with("https"), "{text}");
             assert_eq!(displayed.parse::<Endpoint>().unwrap(), endpoint, "{text}");
+        }
+    }
+
+    #[test]
+    fn serialization_keeps_the_scheme() {
+        for text in ["a:1", "http://a:1", "https://a:1"] {
+            assert_eq!(String::from(text.parse::<Endpoint>().unwrap()), text);
         }
     }
 

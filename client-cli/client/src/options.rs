@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use hyper::header::HeaderValue;
 use serde::Deserialize;
 
+use crate::endpoint::{Endpoint, Scheme, is_loopback};
 use crate::error::Error;
 use crate::tls::Tls;
 
@@ -31,7 +32,7 @@ pub struct Options {
     /// client is dropped. A discovered member is used only if it is reachable and reports the same
     /// cluster ID, and only until a configured endpoint is ready again. It is reached over TLS if
     /// any configured endpoint is. A token or password does not leave this host unencrypted unless
-    /// it already does so for a configured endpoint.
+    /// a configured endpoint on another host has the scheme `http://`.
     ///
     /// Once the client has read the membership and has several endpoints, configured endpoints must
     /// report the same cluster ID too. A new ID, as after a restore, is adopted at the first
@@ -44,8 +45,8 @@ pub struct Options {
     /// Trace context sent in the `traceparent` header of every request (see
     /// <https://www.w3.org/TR/trace-context/>). Defaults to none.
     pub traceparent: Option<HeaderValue>,
-    /// Trusted CAs and client certificate for `https://` endpoints. Defaults to the system CAs and
-    /// no client certificate.
+    /// Trusted CAs and client certificate. With either, an endpoint without a scheme uses TLS.
+    /// Defaults to the system CAs and no client certificate.
     pub tls: Tls,
     /// Maximum number of idle connections kept open per endpoint. Defaults to 64.
     pub idle_connections_max: usize,
@@ -57,6 +58,25 @@ impl Options {
     /// Returns whether requests carry a token or a password.
     pub fn has_secret(&self) -> bool {
         self.token.is_some() || self.user.is_some()
+    }
+
+    /// Returns `endpoint` as a client with these options reaches it.
+    ///
+    /// Returns [`Error::Usage`] if the token or the password would leave this host unencrypted,
+    /// although the endpoint does not say `http://`.
+    #[doc(hidden)]
+    pub fn secure(&self, mut endpoint: Endpoint) -> Result<Endpoint, Error> {
+        if self.tls != Tls::default() {
+            endpoint.scheme.get_or_insert(Scheme::Https);
+        }
+        if endpoint.scheme.is_none() && self.has_secret() && !is_loopback(endpoint.host()) {
+            let kind = if self.user.is_some() { "password" } else { "token" };
+            return Err(Error::Usage(format!(
+                "the {kind} would be sent to {endpoint} unencrypted: use https://{endpoint}, or \
+                 http://{endpoint} if the cluster has no TLS"
+            )));
+        }
+        Ok(endpoint)
     }
 
     /// Returns the `Authorization` header value, marked as sensitive. Errors never quote a secret.
@@ -148,6 +168,36 @@ impl Default for Options {
             tls: Tls::default(),
             idle_connections_max: 64,
             response_bytes_max: 64 << 20,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secret_leaves_the_host_unencrypted_only_if_the_endpoint_says_so() {
+        let none = Options::default();
+        let token = Options { token: Some(Token::new("t")), ..Options::default() };
+        let user = User { name: "u".to_owned(), password: "p".to_owned() };
+        let password = Options { user: Some(user), ..Options::default() };
+        let ca = Options { tls: Tls { ca: Some("ca".into()), identity: None }, ..token.clone() };
+        for (options, given, expected) in [
+            (&none, "a:1", Some("a:1")),
+            (&token, "a:1", None),
+            (&password, "a:1", None),
+            (&token, "localhost.example:1", None),
+            (&token, "http://a:1", Some("http://a:1")),
+            (&token, "https://a:1", Some("https://a:1")),
+            (&token, "localhost:1", Some("localhost:1")),
+            (&password, "[::1]:1", Some("[::1]:1")),
+            (&ca, "a:1", Some("https://a:1")),
+            (&ca, "127.0.0.1:1", Some("https://127.0.0.1:1")),
+            (&ca, "http://a:1", Some("http://a:1")),
+        ] {
+            let secured = options.secure(given.parse().unwrap()).ok().map(String::from);
+            assert_eq!(secured.as_deref(), expected, "{given} with {options:?}");
         }
     }
 }

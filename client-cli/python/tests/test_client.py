@@ -347,8 +347,8 @@ class Settings(Case):
         secret = str(sandbox.write("secret", "p\n"))
         (sandbox.directory / "hearth").mkdir()
         sandbox.write("hearth/contexts.toml", f"""current = "a"
-            context.a = {{ endpoints = ["a:1"], token_file = "{secret}" }}
-            context.b = {{ endpoints = ["b:1"], user = "u", password_file = "{secret}" }}""")
+            context.a = {{ endpoints = ["http://a:1"], token_file = "{secret}" }}
+            context.b = {{ endpoints = ["http://b:1"], user = "u", password_file = "{secret}" }}""")
         self.enterContext(mock.patch("ssl.SSLContext.load_default_certs"))  # It is slow.
 
         def resolve(variables, **arguments):
@@ -360,7 +360,7 @@ class Settings(Case):
         for variables, arguments, host, authorization in [
             ({"TOKEN": ""}, {}, "a", "Bearer p"),
             ({"ENDPOINTS": "e:1"}, {}, "e", None),
-            ({"TOKEN_FILE": secret}, {"endpoints": "e:1"}, "e", "Bearer p"),
+            ({"TOKEN_FILE": secret}, {"endpoints": "http://e:1"}, "e", "Bearer p"),
             ({"CONTEXT": "b"}, {}, "b", "Basic dTpw"),
             ({"CONTEXT": "b", "TOKEN": "t", "TOKEN_FILE": secret}, {}, "b", "Bearer t"),
             ({"ENDPOINTS": "e:1", "TOKEN": "t"}, {"context": "b"}, "b", "Basic dTpw"),
@@ -381,6 +381,17 @@ class Settings(Case):
             with self.subTest(variables):
                 self.assertRaises(ValueError, resolve, variables)
 
+    def test_credentials_stay_encrypted(self):
+        urls = hearth._settings.urls
+        for secret in {"token": "t"}, {"token_file": "f"}, {"user": "u:p"}:
+            self.assertRaisesRegex(ValueError, "unencrypted", urls, {"endpoints": "a:1", **secret})
+            self.assertEqual(urls({"endpoints": "http://a:1,localhost:1,[::1]:1", **secret}),
+                             ["http://a:1", "http://localhost:1", "http://[::1]:1"])
+            self.assertEqual(urls({"endpoints": "a:1,localhost:1,http://b:1", "ca": "f", **secret}),
+                             ["https://a:1", "https://localhost:1", "http://b:1"])
+        with mock.patch.dict(os.environ, http_proxy="proxy:1", no_proxy=""):
+            self.assertIsNone(hearth._connection._proxy(httpx.URL("http://127.0.0.1:1")))
+
     def test_malformed_endpoints(self):
         for endpoint in "a..b:1", "a" * 64, "a b:1", "a:b", "a:65536", ":1", "[::1", "ftp://a":
             self.assertRaisesRegex(ValueError, "invalid endpoint", hearth.Client, endpoint)
@@ -395,9 +406,9 @@ class Settings(Case):
 
     def test_variables_of_other_programs(self):
         connect(TRACEPARENT="not\nvalid").get("traced")
-        for exempt in "other,*", sandbox.host, f"http://{sandbox.host}":
+        for exempt in "other,*", "node", "http://node":
             with mock.patch.dict(os.environ, http_proxy="proxy:1", no_proxy=exempt):
-                self.assertIsNone(hearth._connection._proxy(httpx.URL(f"http://{cluster.http[0]}")))
+                self.assertIsNone(hearth._connection._proxy(httpx.URL("http://node:1")))
 
     def test_inherited_fence(self):
         with client.lock("inherited", ttl=LONG) as lock:

@@ -7,7 +7,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{env, fmt};
 
-use hearth_client::endpoint::{Endpoint, is_loopback};
 use hearth_client::options::{Options, User};
 use hearth_client::tokens;
 use hearthdb_etcd_api::proto::AuthenticateRequest;
@@ -135,23 +134,6 @@ pub(crate) fn read_secret(
         return Err(Failure::Usage(format!("{kind} file {file} is empty")));
     }
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-}
-
-/// Warns if the token or password in `options` leaves this host in plaintext.
-pub(crate) fn warn_if_unencrypted(
-    endpoints: &[Endpoint],
-    options: &Options,
-    output: &mut Output<'_>,
-) {
-    let is_exposed = |endpoint: &&Endpoint| !endpoint.is_tls() && !is_loopback(endpoint.host());
-    if options.has_secret()
-        && let Some(endpoint) = endpoints.iter().find(is_exposed)
-    {
-        let kind = if options.user.is_some() { "password" } else { "token" };
-        output.note(&format!(
-            "the {kind} is sent to {endpoint} unencrypted: use https://{endpoint} instead"
-        ));
-    }
 }
 
 /// Authenticates a client of the etcd API with the token or the user in `options`.

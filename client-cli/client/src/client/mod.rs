@@ -114,9 +114,9 @@ impl fmt::Debug for Call {
 impl Client {
     /// Creates a client for the cluster at `endpoints`. Connects on first use.
     ///
-    /// Returns [`Error::Usage`] if `endpoints` is empty, if the credentials are malformed, or if the
-    /// discovery interval is zero. Returns [`Error::Tls`] if an endpoint uses `https://` and a file
-    /// in [`Options::tls`] cannot be loaded.
+    /// Returns [`Error::Usage`] if `endpoints` is empty, if the credentials are malformed or would be
+    /// [exposed](Endpoint), or if the discovery interval is zero. Returns [`Error::Tls`] if an
+    /// endpoint uses TLS and a file in [`Options::tls`] cannot be loaded.
     pub fn new(endpoints: Vec<Endpoint>, options: Options) -> Result<Self, Error> {
         if endpoints.is_empty() {
             return Err(Error::Usage("at least one endpoint is required".to_owned()));
@@ -449,6 +449,7 @@ impl Shared {
     /// Creates a connection pool for `endpoint` without connecting. Returns [`Error::Tls`] if a
     /// TLS file cannot be loaded.
     fn new_pool(&self, endpoint: Endpoint) -> Result<Arc<ConnectionPool>, Error> {
+        let endpoint = self.options.secure(endpoint)?;
         let connector = if endpoint.is_tls() { Some(self.connector()?.clone()) } else { None };
         Ok(Arc::new(ConnectionPool::new(endpoint, connector)))
     }

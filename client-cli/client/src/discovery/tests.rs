@@ -77,8 +77,9 @@ async fn wait_until(condition: impl Fn() -> bool) {
 #[test]
 fn advertised_addresses_keep_the_security_of_the_configured_ones() {
     for (configured, has_token, advertised, expected) in [
-        ("a:1", true, "b:1", Some("b:1")),
-        ("a:1", true, "a:1", None),
+        ("http://a:1", true, "b:1", Some("b:1")),
+        ("http://a:1", true, "a:1", None),
+        ("http://localhost:1", true, "b:1", None),
         ("https://a:1", true, "b:1", Some("https://b:1")),
         ("a:1 https://c:1", true, "b:1", Some("https://b:1")),
         ("https://a:1", true, "http://b:1", None),
@@ -94,7 +95,7 @@ fn advertised_addresses_keep_the_security_of_the_configured_ones() {
         let endpoints = configured.split(' ').map(|text| text.parse().unwrap());
         let endpoints: Vec<Endpoint> = endpoints.collect();
         let found = usable_endpoint(advertised, &endpoints.iter().collect::<Vec<_>>(), has_token);
-        let found = found.map(String::from);
+        let found = found.map(|endpoint| endpoint.to_string());
         assert_eq!(found.as_deref(), expected, "{advertised} from {configured}");
     }
 }

@@ -32,8 +32,8 @@ const FEATURE_HINT: &str = if hearthdb_api::crypto::HAS_EXTRA_ECDSA {
     " (for P-521 or ECDSA with SHA-512, build with the feature `extra-ecdsa` of hearthdb-client)"
 };
 
-/// PEM files for `https://` endpoints. They are read when a client with such an endpoint is
-/// created.
+/// PEM files for the endpoints that do not say `http://`. They are read when a client with such an
+/// endpoint is created.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Tls {
     /// File with the only CA certificates to trust. Defaults to the system trust store.

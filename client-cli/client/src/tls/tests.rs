@@ -211,8 +211,16 @@ async fn wrong_scheme_error_suggests_correct_scheme() {
 
     let node = ca.serve(Vec::new()).await;
     let authority = node.endpoint.authority();
-    let reason = write_failure_reason(&node, &authority.parse().unwrap(), &ca, None).await;
+    let plain = format!("http://{authority}").parse().unwrap();
+    let reason = write_failure_reason(&node, &plain, &ca, None).await;
     assert_eq!(reason, format!("the endpoint requires TLS: use https://{authority}"));
+}
+
+#[tokio::test]
+async fn ca_implies_tls() {
+    let ca = Ca::new();
+    let node = ca.serve(vec![json(PUT_RESPONSE)]).await;
+    put(&client(vec![node.endpoint.authority().parse().unwrap()], &ca, None)).await.unwrap();
 }
 
 #[tokio::test]
@@ -258,7 +266,7 @@ fn files_are_read_only_for_https_and_errors_name_the_file() {
             let tls = Tls { ca: Some(ca.clone()), identity: identity.clone() };
             Client::new(vec![endpoint.parse().unwrap()], Options { tls, ..Options::default() })
         };
-        assert!(new_client("localhost:1").is_ok());
+        assert!(new_client("http://localhost:1").is_ok());
         match new_client("https://localhost:1") {
             Ok(_) => assert_eq!(expected, ""),
             Err(Error::Tls { reason: text, .. }) => {

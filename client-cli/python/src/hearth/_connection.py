@@ -11,6 +11,8 @@ from typing import Any, Self
 import httpcore
 import httpx
 
+from ._settings import is_loopback
+
 ERRORS = (httpcore.TimeoutException, httpcore.NetworkError, httpcore.RemoteProtocolError,
           httpcore.ProxyError, httpx.DecodingError)
 # Sockets do not accept an infinite timeout.
@@ -56,7 +58,8 @@ def _proxy(url: httpx.URL) -> httpcore.Proxy | None:
     # urllib compares the entries of NO_PROXY as text, and they may also be URLs or a wildcard.
     hosts = url.host, url.netloc.decode()
     names = "*", *hosts, *(f"{url.scheme}://{host}" for host in hosts)
-    if not address or any(map(urllib.request.proxy_bypass, names)):
+    # A proxy would carry the credentials for a local node to another machine, unencrypted.
+    if not address or is_loopback(url.host) or any(map(urllib.request.proxy_bypass, names)):
         return None
     proxy = httpx.Proxy(address if "://" in address else f"http://{address}")
     return httpcore.Proxy(str(proxy.url), proxy.auth)

@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import difflib
+import ipaddress
 import os
 import re
 import ssl
@@ -93,7 +94,24 @@ def urls(settings: Json) -> list[str]:
         raise ValueError("the list of endpoints is empty")
     if any("@" in host for host in hosts):
         raise ValueError("an endpoint must not contain credentials: pass the user separately")
-    return [_check_url(host if "://" in host else f"http://{host}") for host in hosts]
+    return [_check_url(host) if "://" in host else _add_scheme(host, settings) for host in hosts]
+
+
+def _add_scheme(host: str, settings: Json) -> str:
+    if settings.get("ca") or settings.get("cert"):
+        return _check_url(f"https://{host}")
+    url = _check_url(f"http://{host}")
+    if any(map(settings.get, {*TOKEN, "user"})) and not is_loopback(httpx.URL(url).host):
+        raise ValueError(f"the token or password would be sent to {host} unencrypted: "
+                         f"use https://{host}, or http://{host} if the cluster has no TLS")
+    return url
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def _check_url(text: str) -> str:

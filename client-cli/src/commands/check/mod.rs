@@ -20,7 +20,7 @@ use tokio::time::sleep;
 
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
-use crate::support::credentials::{log_in, warn_if_unencrypted};
+use crate::support::credentials::log_in;
 use crate::support::failure::Failure;
 use crate::support::output::{Output, progress_style};
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
@@ -100,7 +100,6 @@ impl Check {
             Some(cluster) => cluster.client()?,
             None => connection.client(output)?,
         };
-        warn_if_unencrypted(&self.etcd_endpoints, client.options(), output);
         let result = self.check_and_clean_up(&client, cluster.as_ref(), output).await;
         if let Some(cluster) = cluster {
             cluster.stop().await;
@@ -188,6 +187,7 @@ async fn connect_to_etcd_api(
     endpoint: &Endpoint,
 ) -> Result<hearthdb_etcd_api::Client, Failure> {
     let options = client.options();
+    let endpoint = options.secure(endpoint.clone())?;
     let connector = endpoint.is_tls().then(|| options.tls.connector());
     let tls = connector.transpose()?.map(|tls| Arc::clone(tls.config()));
     let address = endpoint.to_string();

@@ -41,7 +41,7 @@ impl List {
         }
         let rows = all.map(|(name, context)| {
             let endpoints: Vec<String> =
-                context.endpoints.iter().map(ToString::to_string).collect();
+                context.endpoints.iter().cloned().map(String::from).collect();
             let path = |path: &Option<PathBuf>| {
                 path.as_ref().map_or_else(|| "-".to_owned(), |path| path.display().to_string())
             };

@@ -25,12 +25,13 @@ async fn output_matches_transcript() {
 async fn stores_absolute_paths() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("contexts.toml");
-    let line = "context add a --endpoints a:1 --ca ./ca.crt --cert /c --key k";
+    let line = "context add a --endpoints http://a:1 --ca ./ca.crt --cert /c --key k";
     let mut cli = parse_line(line).unwrap();
     cli.connection.contexts = Some(file.clone());
     run_parsed(cli).await.2.unwrap();
     let context = Contexts::read(&file).unwrap().into_context(None).unwrap().unwrap();
     let cwd = std::env::current_dir().unwrap();
     assert_eq!((context.ca, context.key), (Some(cwd.join("ca.crt")), Some(cwd.join("k"))));
+    assert_eq!(String::from(context.endpoints[0].clone()), "http://a:1");
     assert_eq!(context.cert, Some("/c".into()));
 }

@@ -19,7 +19,7 @@ use hearth_client::tls::{Identity, Tls};
 use hyper::header::HeaderValue;
 
 use self::variables::Variables;
-use super::credentials::{PasswordSources, Sensitive, read_secret, warn_if_unencrypted};
+use super::credentials::{PasswordSources, Sensitive, read_secret};
 use super::duration;
 use super::failure::Failure;
 use super::output::Output;
@@ -33,7 +33,8 @@ const DEFAULT_PORTS: [u16; 3] = [8080, 8081, 8082];
 #[command(next_help_heading = "Connection")]
 pub struct ConnectionArgs {
     /// Node endpoints, each host:port or https://host:port. The client fails over to the next one
-    /// if a node is down [default: the context's endpoints, or
+    /// if a node is down. To send a token or password to another machine without TLS, write
+    /// http://host:port [default: the context's endpoints, or
     /// 127.0.0.1:8080,127.0.0.1:8081,127.0.0.1:8082]
     #[arg(
         long,
@@ -56,8 +57,8 @@ pub struct ConnectionArgs {
     /// `hearth context use`]
     #[arg(long, global = true, env = "HEARTH_CONTEXT", value_name = "NAME")]
     pub context: Option<String>,
-    /// PEM file with the CA certificate used to verify https:// endpoints [default: the system's
-    /// trusted CAs]
+    /// PEM file with the CA certificate used to verify the nodes. Implies https:// [default: the
+    /// system's trusted CAs]
     #[arg(long, global = true, env = "HEARTH_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
     /// PEM file with a client certificate to authenticate with, instead of a token
@@ -199,7 +200,6 @@ impl ConnectionArgs {
             let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
             self.endpoints = DEFAULT_PORTS.map(local).into();
         }
-        warn_if_unencrypted(&self.endpoints, &options, output);
         Ok(Client::new(self.endpoints, options)?)
     }
 
