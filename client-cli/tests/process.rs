@@ -244,7 +244,7 @@ async fn secrets_are_never_printed() {
             let detail = if line.starts_with("token") { secret } else { token };
             let problem =
                 format!(r#"{{"status":404,"code":"token_not_found","detail":"{detail}"}}"#);
-            let diagnosis = format!(r#"{{"node":"n1","files":{{"log":"{token}"}}}}"#);
+            let diagnosis = format!(r#"{{"node":"n1","files":{{"node.json":"{token}"}}}}"#);
             let problem =
                 response(404, problem).with_header("Content-Type: application/problem+json");
             let server = MockServer::start(vec![problem, json(&diagnosis)]).await;

@@ -12,11 +12,15 @@ use hearth_client::client::Client;
 use hearth_client::diagnosis::Diagnosis;
 use hearth_client::error::Error;
 use hearth_client::tokens::redact;
+use hearthdb_api::diagnosis::OMISSIONS_FILE;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{escape_control_chars, format_size};
+
+/// The files that have no key or value even if a member does not omit those.
+const DATA_FREE_FILES: [&str; 3] = ["node.json", "machine.txt", "disk.txt"];
 
 /// Collects diagnostics from every member, through one node, into an archive: status, configuration
 /// without secrets, metrics, recent log lines, versions, and machine and disk details.
@@ -24,7 +28,7 @@ use crate::support::text::{escape_control_chars, format_size};
 #[command(
     after_help = "The archive has one directory per node. summary.txt lists the nodes that could \
         not be reached, and why.\n\
-        Secrets are removed from the configuration, but log lines contain client addresses.\n\
+        It has no keys, values or secrets. It does name machines, tables, indexes and queues.\n\
         If the cluster is unavailable, each endpoint is queried directly. Fails if no node \
         responds.\n\
         With -o json: {\"file\",\"bytes\",\"nodes\":[{\"node\",\"files\",\"error\"}]}"
@@ -131,7 +135,18 @@ async fn collect_diagnostics(client: &Client) -> Vec<Diagnosis> {
             }
         }
     }
+    diagnoses.iter_mut().for_each(omit_unfiltered_files);
     diagnoses
+}
+
+/// Removes the files in which a member of an earlier release may have quoted keys and values.
+fn omit_unfiltered_files(diagnosis: &mut Diagnosis) {
+    if diagnosis.error.is_none() && !diagnosis.files.contains_key(OMISSIONS_FILE) {
+        diagnosis.files.retain(|name, _| DATA_FREE_FILES.contains(&name.as_str()));
+        let note = "The other files are omitted, because this member's release leaves keys and \
+            values in them. Upgrade it.\n";
+        diagnosis.files.insert(OMISSIONS_FILE.to_owned(), note.to_owned());
+    }
 }
 
 /// Formats a line such as `n1: 8 files, 1.2 MiB` or `n1: unreachable: <reason>`.
@@ -195,7 +210,7 @@ mod tests {
     use crate::commands::tests::{hearth, run};
 
     const N1_DIAGNOSIS: &str =
-        r#"{"node":"n1","files":{"config.toml":"name = \"n1\"\n","../evil":"x"},"error":null}"#;
+        r#"{"node":"n1","files":{"omissions.txt":"No secrets.\n","../evil":"x"},"error":null}"#;
     const N2_UNREACHABLE: &str =
         r#"{"node":"n2","files":{},"error":"not sent: b:1: connection refused"}"#;
 
@@ -234,12 +249,27 @@ mod tests {
         let (name, summary) = files.remove(0);
         let (_, summary) = summary.split_once('\n').unwrap();
         assert_eq!((name.as_str(), summary), ("summary.txt", nodes));
-        let expected = [("n1/_.._evil", "x"), ("n1/config.toml", "name = \"n1\"\n")];
+        let expected = [("n1/_.._evil", "x"), ("n1/omissions.txt", "No secrets.\n")];
         assert_eq!(files, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
 
         let output = run(&line, vec![]).await;
         let expected = format!("cannot write {file}: File exists (os error 17)");
         assert_eq!((output.stdout.as_str(), output.error()), ("", expected));
+    }
+
+    #[tokio::test]
+    async fn omits_the_log_and_status_of_an_earlier_release() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("d.tar.gz");
+        let file = path.to_str().unwrap();
+        let cluster = cluster_reply(serde_json::json!({"members": [{}]}));
+        let files = r#"{"node":"n1","files":{"cluster.json":"","logs.ndjson":"","node.json":""}}"#;
+        run(&format!("diagnose --out-file {file}"), vec![cluster, json(files)])
+            .await
+            .result
+            .unwrap();
+        let names = Vec::from_iter(unpack(file).into_iter().map(|(name, _)| name));
+        assert_eq!(names, ["summary.txt", "n1/node.json", "n1/omissions.txt"]);
     }
 
     #[tokio::test]

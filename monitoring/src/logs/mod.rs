@@ -9,6 +9,7 @@ mod fields;
 mod files;
 mod line;
 pub mod recent;
+mod shareable;
 mod subscriber;
 mod writer;
 

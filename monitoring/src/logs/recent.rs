@@ -24,7 +24,7 @@ const TIMESTAMP_BYTES: usize = 27;
 pub struct RecentLogLimits {
     /// `log.recent_lines_max`: maximum number of lines.
     pub lines_max: usize,
-    /// Maximum total size of the lines.
+    /// Maximum total size of the lines. Their shareable forms take about as much again.
     pub bytes_max: usize,
 }
 
@@ -56,6 +56,8 @@ struct Entry {
     level: Level,
     /// The line, including its trailing newline.
     json: Box<str>,
+    /// The same line without users' data.
+    shareable: Box<str>,
 }
 
 /// A position between two lines of one process's log.
@@ -121,9 +123,9 @@ impl RecentLogs {
         self.ring.lock()
     }
 
-    /// Appends one line, including its trailing newline.
-    pub(super) fn push(&self, level: Level, json: &str) {
-        let entry = Arc::new(Entry { level, json: json.into() });
+    /// Appends one line and its shareable form, each including its trailing newline.
+    pub(super) fn push(&self, level: Level, json: &str, shareable: &str) {
+        let entry = Arc::new(Entry { level, json: json.into(), shareable: shareable.into() });
         let mut evicted = Vec::new();
         let mut ring = self.ring();
         ring.bytes += entry.json.len();
@@ -140,6 +142,13 @@ impl RecentLogs {
         if let Some(dropped) = self.evicted_lines.get() {
             dropped.inc_by(evicted.len() as u64);
         }
+    }
+
+    /// Returns all buffered lines, without any text that could be a key, a value or a secret. That
+    /// includes the messages and fields of the application.
+    pub fn shareable(&self) -> String {
+        let lines = Vec::from_iter(self.ring().lines.iter().cloned());
+        lines.iter().map(|entry| &*entry.shareable).collect()
     }
 
     /// Returns the buffered lines that match `query`.
@@ -241,15 +250,15 @@ mod tests {
         let registry = Registry::new();
         let by_count = recent(3, usize::MAX);
         by_count.register(&registry).unwrap();
-        (0..5).for_each(|second| by_count.push(Level::INFO, &line(second, "")));
+        (0..5).for_each(|second| by_count.push(Level::INFO, &line(second, ""), ""));
         assert_eq!(seconds(&by_count.select(&ALL)), [2, 3, 4]);
         let metrics = crate::registry::encode(&registry).unwrap();
         assert!(metrics.contains("hearth_log_recent_dropped_total 2\n"), "{metrics}");
 
         let by_bytes = recent(usize::MAX, 2 * line(0, "").len());
-        (0..5).for_each(|second| by_bytes.push(Level::INFO, &line(second, "")));
+        (0..5).for_each(|second| by_bytes.push(Level::INFO, &line(second, ""), ""));
         assert_eq!(seconds(&by_bytes.select(&ALL)), [3, 4]);
-        by_bytes.push(Level::INFO, &line(5, &"x".repeat(1000)));
+        by_bytes.push(Level::INFO, &line(5, &"x".repeat(1000)), "");
         assert_eq!(
             seconds(&by_bytes.select(&ALL)),
             [0; 0],
@@ -260,10 +269,10 @@ mod tests {
     #[test]
     fn filters_by_level_time_and_request_id() {
         let recent = recent(10, usize::MAX);
-        recent.push(Level::DEBUG, &line(0, ",\"request_id\":\"a\""));
-        recent.push(Level::WARN, &line(1, ",\"request_id\":\"a\""));
-        recent.push(Level::INFO, &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""));
-        recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""));
+        recent.push(Level::DEBUG, &line(0, ",\"request_id\":\"a\""), "");
+        recent.push(Level::WARN, &line(1, ",\"request_id\":\"a\""), "");
+        recent.push(Level::INFO, &line(2, ",\"message\":\",\\\"request_id\\\":\\\"a\\\"\""), "");
+        recent.push(Level::ERROR, &line(3, ",\"request_id\":\"ab\""), "");
         for (query, expected) in [
             (LogQuery { level: Level::INFO, ..ALL }, &[1, 2, 3][..]),
             (LogQuery { level: Level::ERROR, ..ALL }, &[3]),
@@ -280,12 +289,12 @@ mod tests {
     #[test]
     fn resuming_returns_each_line_once_and_counts_missed() {
         let recent = recent(4, usize::MAX);
-        (0..3).for_each(|second| recent.push(Level::INFO, &line(second, "")));
+        (0..3).for_each(|second| recent.push(Level::INFO, &line(second, ""), ""));
         let first = recent.select(&ALL);
         let resume =
             |after, lines_max| recent.select(&LogQuery { after: Some(after), lines_max, ..ALL });
         assert_eq!(seconds(&resume(first.position, 9)), [0; 0]);
-        (3..6).for_each(|second| recent.push(Level::INFO, &line(second, "")));
+        (3..6).for_each(|second| recent.push(Level::INFO, &line(second, ""), ""));
         let second = resume(first.position, 2);
         assert_eq!(
             (seconds(&second), second.missed),
@@ -293,7 +302,7 @@ mod tests {
             "the oldest lines come first"
         );
         assert_eq!(seconds(&resume(second.position, 2)), [5]);
-        (6..12).for_each(|second| recent.push(Level::INFO, &line(second, "")));
+        (6..12).for_each(|second| recent.push(Level::INFO, &line(second, ""), ""));
         let late = resume(second.position, 9);
         assert_eq!((seconds(&late), late.missed), (vec![8, 9, 10, 11], 3));
         let other = resume(LogPosition { process_started_us: 0, next_line: 99 }, 9);

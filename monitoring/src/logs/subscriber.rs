@@ -19,6 +19,7 @@ use tracing_subscriber::registry::LookupSpan;
 use super::fields::Fields;
 use super::line::{Line, Style};
 use super::recent::RecentLogs;
+use super::shareable;
 use crate::traces::SpanFilter;
 
 tokio::task_local! {
@@ -62,6 +63,7 @@ where
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let mut fields = Fields::default();
         event.record(&mut fields);
+        let shareable = shareable::select(event, &fields);
         // Events from the `log` crate all share the same metadata and carry their origin in fields.
         let log_target = fields.take("log.target");
         if log_target.is_some() {
@@ -81,7 +83,8 @@ where
         let level = *event.metadata().level();
         let line = Line { timestamp: &timestamp, level, target, node: &self.node, fields: &fields };
         let json = line.render_json();
-        self.recent.push(level, &json);
+        let shareable = Line { target: event.metadata().target(), fields: &shareable, ..line };
+        self.recent.push(level, &json, &shareable.render_json());
         for sink in &self.sinks {
             // This never blocks or fails. If the queue is full, it drops and counts the line.
             let _ = match sink {

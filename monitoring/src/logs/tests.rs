@@ -38,6 +38,33 @@ fn parse_lines(lines: &str) -> Vec<Value> {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: /proc")]
+fn shareable_lines_keep_only_literals_numbers_and_names() {
+    let key = String::from("users/ann");
+    let (_, recent) = capture_with_recent(&config(LogFormat::Json), || {
+        let _span = info_span!("handler", member = key, pin = 4711).entered();
+        warn!(rows = 2, leader = "n2", key, "cannot fill the row {key}: it is invalid");
+        warn!("{key} is invalid");
+        info!("a leader was elected");
+    });
+    let mut lines = parse_lines(&recent.shareable());
+    for line in &mut lines {
+        let line = line.as_object_mut().unwrap();
+        let source = line.remove("source").unwrap();
+        assert!(source.as_str().unwrap().starts_with(concat!(module_path!(), ":")), "{source}");
+        for name in ["timestamp", "level", "target", "node"] {
+            line.remove(name).unwrap();
+        }
+    }
+    let expected = serde_json::json!([
+        {"message": "cannot fill the row …", "rows": 2, "leader": "n2", "key": "…"},
+        {"message": "…"},
+        {"message": "a leader was elected"},
+    ]);
+    assert_eq!(Value::Array(lines), expected);
+}
+
+#[test]
 fn trace_layer_changes_no_line_and_enables_no_span_outside_a_trace() {
     let config = LogConfig { level: "warn,hearth=info".to_owned(), ..config(LogFormat::Json) };
     let trace_layer = tracing_subscriber::layer::Identity::new().with_filter(traces::SpanFilter);

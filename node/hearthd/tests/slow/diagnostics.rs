@@ -4,10 +4,10 @@ use anyhow::{Context, Result, ensure};
 use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogStream, LogsOptions};
 use hearth_client::options::Options as ClientOptions;
-use hearthdb_testkit::{Cluster, Options};
+use hearthdb_testkit::{Cluster, Options, address, binary, http};
 use serde_json::Value;
 
-use crate::fixture::{WAIT_TIMEOUT, retry, start_cluster, wait_for};
+use crate::fixture::{WAIT_TIMEOUT, hearth, put_eventually, retry, start_cluster, wait_for};
 
 /// Starts a cluster that logs every request.
 async fn start() -> Cluster {
@@ -199,4 +199,36 @@ async fn any_node_diagnoses_every_member() {
         Ok(diagnosis)
     });
     assert!(failed.await.files.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn diagnosis_has_none_of_the_data_that_the_log_has() {
+    let mut cluster = Cluster::prepare(Options::stable_leader()).unwrap();
+    let visitors = [0, 1, 2].map(|node| {
+        let address = address::free_address().unwrap();
+        cluster.set_program(node, Some(&binary::hosted().unwrap()));
+        cluster.add_flag(node, format!("--app-listen={address}"));
+        http::Client::new(address)
+    });
+    cluster.restart_all().await.unwrap();
+    let api = cluster.client(0);
+    put_eventually(&api, "charges", r#""private-value""#).await;
+    put_eventually(&api, "private-key/1", "").await;
+    assert_eq!(visitors[0].request("POST /checkout", &[], "").await.unwrap().status, 500);
+    let node = &cluster.endpoints()[0];
+    let delete = format!("kv delete --prefix private-key/ --yes --endpoints {node}");
+    hearth(&cluster, &delete).expect_code(0);
+
+    let logs = api.get("v1/logs?scope=node&limit=10000").await.unwrap().text();
+    let files = api.get_json("v1/diagnose").await.unwrap()["files"].take();
+    // The last two are a message and a span's field of the application.
+    for text in ["private-key", "private-value", "a line of the checkout", "c-1"] {
+        assert!(logs.contains(text), "{text} is not in {logs}");
+        assert!(!files["logs.ndjson"].as_str().unwrap().contains(text), "{text} is in {files}");
+    }
+    assert!(!files.to_string().contains("private-"), "{files}");
+    if cfg!(target_os = "linux") {
+        let line = r#""message":"a handler failed","request_id":"…","route":"/checkout""#;
+        assert!(files["logs.ndjson"].as_str().unwrap().contains(line), "{files}");
+    }
 }

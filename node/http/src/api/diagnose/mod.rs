@@ -1,6 +1,7 @@
 //! `/v1/diagnose`: collects the diagnostics of one member for remote troubleshooting.
 
 mod machine;
+mod shareable;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -10,8 +11,7 @@ use std::time::Duration;
 use axum::http::Uri;
 use axum::response::Response;
 use bytes::Bytes;
-use hearthdb_api::diagnosis::Diagnosis;
-use hearthdb_monitoring::logs::recent::LogQuery;
+use hearthdb_api::diagnosis::{Diagnosis, OMISSIONS_FILE};
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::health;
@@ -26,17 +26,21 @@ use crate::openapi::errors;
 pub const TOPIC: &str = "diagnosis";
 /// Maximum time for a member to collect its diagnostics.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of the log lines. The whole diagnosis stays well below the size limit of a peer
-/// response.
+/// An upper bound of the size of the log lines. The whole diagnosis stays well below the size limit of
+/// a peer response.
 const LOGS_BYTES_MAX: usize = 8 * 1024 * 1024;
+/// The contents of [`OMISSIONS_FILE`].
+const OMISSIONS: &str = "These files have no key, value or secret. \"…\" stands for text that could \
+    quote one. The application's metrics and log messages are omitted too.\n`hearth logs`, \
+    `hearth status` and /metrics show everything.\n";
 
 errors!(DiagnoseErrors: InvalidParameter, Overloaded);
 
 /// Diagnose a member
 ///
 /// Returns the member's status, configuration without secrets, metrics, recent log lines, and
-/// machine and disk information. Any node can serve this for any member. If the member is
-/// unreachable, `error` is set and `files` is empty.
+/// machine and disk information, all without keys and values. Any node can serve this for any
+/// member. If the member is unreachable, `error` is set and `files` is empty.
 #[cfg_attr(test, utoipa::path(
     get, path = "/v1/diagnose", tag = "cluster", operation_id = "diagnose",
     params(
@@ -74,29 +78,26 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
 /// file names to contents.
 pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String> {
     let cluster = match cluster::collect_status(node).await {
-        Ok(cluster) => to_pretty_json(&cluster),
-        Err(problem) => problem.to_json(""),
+        Ok(cluster) => serde_json::to_value(&cluster),
+        Err(problem) => serde_json::from_str(&problem.to_json("")),
     };
+    let cluster = shareable::status(cluster.map_err(|error| error.to_string())?);
     let data_dir = node.diagnostics.data_dir.clone();
     let reports = tokio::task::spawn_blocking(move || {
         (machine::system_report(), machine::disk_report(&data_dir))
     });
     let (machine, disk) = reports.await.map_err(|error| error.to_string())?;
-    let log_query = LogQuery {
-        after: None,
-        level: tracing::Level::TRACE,
-        since: None,
-        request_id: None,
-        lines_max: usize::MAX,
-        bytes_max: LOGS_BYTES_MAX,
-    };
+    let checks = health::ready_checks(node).await;
+    let checks = checks.into_iter().chain(health::application_check(node));
+    let metrics = node.encode_metrics().map(|text| shareable::metrics(&text));
     let files = BTreeMap::from([
+        (OMISSIONS_FILE, OMISSIONS.to_owned()),
         ("node.json", node_json(node)),
-        ("cluster.json", cluster),
-        ("ready.txt", health::readiness_report(node).await),
+        ("cluster.json", to_pretty_json(&cluster)),
+        ("ready.txt", shareable::readiness(checks)),
         ("config.toml", node.diagnostics.config.clone()),
-        ("metrics.txt", node.encode_metrics().unwrap_or_else(|error| error.to_string())),
-        ("logs.ndjson", node.diagnostics.recent_logs.select(&log_query).lines),
+        ("metrics.txt", metrics.unwrap_or_else(|_| "cannot encode the metrics\n".to_owned())),
+        ("logs.ndjson", node.diagnostics.recent_logs.shareable()),
         ("machine.txt", machine),
         ("disk.txt", disk),
     ]);
