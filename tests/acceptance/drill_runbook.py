@@ -23,7 +23,7 @@ def shell(script):
 
 def commands(heading, block=0):
     section = PAGES.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall("```sh\n(.*?)```", section, re.S)[block].replace("hearth_", f"{PROJECT}_")
+    return re.findall("```sh\n(.*?)```", section, re.S)[block]
 
 
 def compute_nodes():
