@@ -25,6 +25,7 @@ use crate::support::output::{Format, redact};
 pub fn parse_process_args() -> Result<Cli, ExitCode> {
     let parsed = parse(command(), env::args_os()).map(|mut cli| {
         cli.connection.contexts = default_path();
+        cli.connection.finds_token = true;
         cli.connection.variables = Variables::of_process();
         cli
     });

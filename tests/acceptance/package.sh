@@ -216,3 +216,10 @@ check host2 'apt-get purge hearth; rm -r /etc/hearth /var/lib/hearth
 check host2 "$(sed -n 's/^#   //p' cluster/debian/hearthd.toml)"
 eventually 'the single node' on host2 'hearth kv put key value'
 pass 'the installed configuration runs a single node'
+
+status_of_get='curl -s -o /dev/null -w "%{http_code}" 127.0.0.1:8080/v1/kv/key'
+[ "$(on host2 "$status_of_get")" = 401 ] || fail 'a new installation serves anonymous clients'
+check host2 'su user -c "hearth health"; if su user -c "hearth kv get key"; then exit 1; fi'
+check host2 'rm /etc/hearth/environment; dpkg --install /files/*.deb; systemctl restart hearthd'
+eventually 'an upgraded node to stay open' on host2 "[ \$($status_of_get) = 200 ]"
+pass 'only a new installation requires the admin token, which only root finds'

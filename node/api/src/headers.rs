@@ -30,6 +30,8 @@ pub const HEARTH_OLDEST_REVISION: HeaderName = HeaderName::from_static("hearth-o
 pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 /// On `/livez`: `unoptimised` if the node is a debug build. Otherwise absent.
 pub const HEARTH_BUILD: HeaderName = HeaderName::from_static("hearth-build");
+/// On `/livez`: the absolute path of the admin token that the node has generated. Otherwise absent.
+pub const HEARTH_TOKEN_FILE: HeaderName = HeaderName::from_static("hearth-token-file");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.

@@ -22,6 +22,7 @@ pub fn app() -> App {
     let app = App::new("hearthd", env!("CARGO_PKG_VERSION"))
         .openapi(include_str!("endpoints/openapi.json"))
         .dev(prepare_dev);
+    let app = hearth::unstable::without_generated_token(app);
     hearth::unstable::with_endpoints(app, start_endpoints)
 }
 

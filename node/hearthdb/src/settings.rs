@@ -30,7 +30,7 @@ use std::time::Duration;
 /// The argument of [`App::setup`](crate::App::setup). Every field must be a long flag.
 pub trait Settings: clap::Args + Send + 'static {
     /// The fields that diagnostics, errors and the help must not reveal. `--print-config` prints
-    /// them.
+    /// them. Diagnostics also hide the text of every other field.
     const SECRETS: &'static [&'static str] = &[];
     /// The tables of the file that the fields belong to, for messages. With `mail.smtp`, the field
     /// `mail_smtp_host` is called `mail.smtp.host`.

@@ -24,6 +24,13 @@ pub fn with_endpoints<S: Settings>(
     app
 }
 
+/// Generates an admin token only with `security.generate_token`. This suits a program that fetches no
+/// URLs, and whose own endpoints are on `http_listen`.
+pub fn without_generated_token(mut app: App) -> App {
+    app.program.generates_token = false;
+    app
+}
+
 /// Adds a search index, or the reason why it is invalid. `App::search` is the stable way.
 pub fn with_search(mut app: App, search: Result<SearchDeclaration, String>) -> App {
     app.schema.searches.push(search);

@@ -78,6 +78,7 @@ impl Add {
         // Create a client to report unusable files now rather than on every later command. A token
         // from the environment and other contexts must not affect this check.
         (connection.token, connection.context, connection.contexts) = (None, None, None);
+        connection.finds_token = false;
         // The client sends nothing, so a placeholder avoids the prompt.
         let would_prompt = context.user.is_some() && context.password_file.is_none();
         connection.password = would_prompt.then(|| Sensitive("".into()));

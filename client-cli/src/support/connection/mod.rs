@@ -3,6 +3,7 @@
 //! A context selected with `--context` also overrides environment variables, because naming a
 //! cluster selects all of its settings.
 
+mod local_token;
 pub(crate) mod variables;
 
 use std::net::SocketAddr;
@@ -68,7 +69,8 @@ pub struct ConnectionArgs {
     // Needs a distinct ID because several subcommands have their own `key` argument.
     #[arg(id = "client_key", long = "key", global = true, env = "HEARTH_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
-    /// File containing the API token
+    /// File containing the API token [default: the admin token of the node on 127.0.0.1:8080, if
+    /// it has generated one]
     #[arg(long, global = true, env = "HEARTH_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// API token. Prefer HEARTH_TOKEN or --token-file, because other local users can see
@@ -108,6 +110,9 @@ pub struct ConnectionArgs {
     /// own endpoints.
     #[arg(skip)]
     pub contexts: Option<PathBuf>,
+    /// Whether to look for the local node's admin token if no credentials are given.
+    #[arg(skip)]
+    pub(crate) finds_token: bool,
     /// Whether `--endpoints` or `--context` was passed.
     #[arg(skip)]
     pub(crate) cluster_from_flag: bool,
@@ -186,7 +191,7 @@ impl ConnectionArgs {
         };
         let defaults = Options::default();
         let request_timeout = self.timeout.unwrap_or(defaults.request_timeout);
-        let options = Options {
+        let mut options = Options {
             connect_timeout: defaults.connect_timeout.min(request_timeout),
             request_timeout,
             discovery_interval: defaults.discovery_interval.filter(|_| !self.no_discovery),
@@ -196,8 +201,28 @@ impl ConnectionArgs {
             tls: self.tls()?,
             ..defaults
         };
+        let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
+        // Only a node with the default address generates a token.
+        let default_node = match self.endpoints.as_slice() {
+            [] => Some(local(DEFAULT_PORTS[0])),
+            [only] if only.port() == DEFAULT_PORTS[0] => {
+                ["127.0.0.1", "localhost"].contains(&only.host()).then(|| only.clone())
+            }
+            _ => None,
+        };
+        if let Some(node) = default_node.filter(|_| self.finds_token && !options.has_secret()) {
+            match local_token::find(&node, &options) {
+                Ok(None) => {}
+                Ok(token) => {
+                    // No other address may receive the token.
+                    self.endpoints = vec![node];
+                    options = Options { token, discovery_interval: None, ..options };
+                }
+                // Some commands need no credentials.
+                Err(reason) => output.note(&reason),
+            }
+        }
         if self.endpoints.is_empty() {
-            let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
             self.endpoints = DEFAULT_PORTS.map(local).into();
         }
         Ok(Client::new(self.endpoints, options)?)

@@ -7,7 +7,7 @@ use hearth_client::options::Options as ClientOptions;
 use hearthdb_testkit::{Cluster, Options, address, binary, http};
 use serde_json::Value;
 
-use crate::fixture::{WAIT_TIMEOUT, hearth, put_eventually, retry, start_cluster, wait_for};
+use crate::fixture::{WAIT_TIMEOUT, put_eventually, retry, start_cluster, wait_for};
 
 /// Starts a cluster that logs every request.
 async fn start() -> Cluster {
@@ -215,9 +215,7 @@ async fn diagnosis_has_none_of_the_data_that_the_log_has() {
     put_eventually(&api, "charges", r#""private-value""#).await;
     put_eventually(&api, "private-key/1", "").await;
     assert_eq!(visitors[0].request("POST /checkout", &[], "").await.unwrap().status, 500);
-    let node = &cluster.endpoints()[0];
-    let delete = format!("kv delete --prefix private-key/ --yes --endpoints {node}");
-    hearth(&cluster, &delete).expect_code(0);
+    api.request_ok("DELETE /v1/kv?prefix=private-key/", "").await.unwrap();
 
     let logs = api.get("v1/logs?scope=node&limit=10000").await.unwrap().text();
     let files = api.get_json("v1/diagnose").await.unwrap()["files"].take();

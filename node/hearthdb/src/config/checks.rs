@@ -359,7 +359,7 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
 }
 
 /// Returns whether clients must authenticate.
-fn requires_client_auth(s: &Settings) -> bool {
+pub(super) fn requires_client_auth(s: &Settings) -> bool {
     s.security_tokens.is_some() || s.security_client_ca.is_some()
 }
 

@@ -73,6 +73,8 @@ pub struct NodeOptions {
     pub(crate) etcd_limits: EtcdLimits,
     pub(crate) metrics_listen: Option<String>,
     pub(crate) security: SecurityFiles,
+    /// Whether the node keeps an admin token in its data directory, and requires credentials.
+    pub(crate) generates_token: bool,
     pub(crate) backups: Option<BackupSchedule>,
     /// Zero if no backup is expected.
     pub(crate) backup_age_max: Duration,
@@ -169,6 +171,7 @@ impl NodeOptions {
                 idle_timeout: s.app_idle_timeout,
             },
             security: security_files(s, http_address),
+            generates_token: false,
             http_advertise,
             shutdown_delay: s.shutdown_delay,
             shutdown_quorum_timeout: s.shutdown_quorum_timeout,

@@ -20,6 +20,8 @@ pub(crate) struct Program {
     /// Whether the application has a router, or a setup that may add one.
     pub(crate) has_router: bool,
     pub(crate) is_single_address: bool,
+    /// The default of `security.generate_token`.
+    pub(crate) generates_token: bool,
     pub(crate) secrets: &'static [&'static str],
     pub(crate) tables: &'static [&'static str],
     augment: fn(Command) -> Command,
@@ -33,6 +35,7 @@ impl Program {
             version,
             has_router: false,
             is_single_address: false,
+            generates_token: true,
             secrets: &[],
             tables: &[],
             augment: |command| command,

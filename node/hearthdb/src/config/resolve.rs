@@ -1,13 +1,14 @@
 //! Turns parsed settings into the options of a node.
 
 use clap::{Arg, ArgMatches};
+use toml::Value;
 
 use crate::config::error::{ConfigError, clap_error};
 use crate::config::options::NodeOptions;
 use crate::config::program::Program;
 use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Sources;
-use crate::config::{descriptors, memory, print, values};
+use crate::config::{checks, descriptors, memory, print, values};
 use crate::settings::Check;
 
 /// Fits the defaults to this machine, and validates the settings of the node and the application.
@@ -73,6 +74,12 @@ pub(crate) fn node_options(
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
     let mut options = NodeOptions::new(&settings, program.name, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
+    settings.security_generate_token |= program.generates_token;
+    let generates_token = settings.security_generate_token
+        && !sources.contains("http_listen")
+        && !settings.no_auth
+        && !checks::requires_client_auth(&settings);
+    options.generates_token = generates_token;
     let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearthdb_raft::Application {
         name: stands_in_for.unwrap_or(program.name).to_owned(),
@@ -84,13 +91,21 @@ pub(crate) fn node_options(
 
     let value = |arg: &Arg| match check.lowered.iter().find(|(key, _)| arg.get_id() == key) {
         Some((_, count)) => values::ToToml::toml_value(count),
+        // As a file, the printed settings would otherwise open the node.
+        None if generates_token && arg.get_id() == "http_listen" => None,
         None => {
             settings.toml_value(arg.get_id().as_str()).or_else(|| print::raw_value(matches, arg))
         }
     };
     let redacted_toml = print::to_toml(program, |arg| {
         let is_secret = program.secrets.contains(&arg.get_id().as_str());
-        value(arg).map(|value| if is_secret { print::redact(value) } else { value })
+        // An application's text may be a password that it has not declared, as in a database's URL.
+        let is_unknown = settings.toml_value(arg.get_id().as_str()).is_none();
+        value(arg).map(|value| match value {
+            _ if is_secret => print::redact(value),
+            Value::String(_) | Value::Array(_) if is_unknown => print::redact(value),
+            _ => value,
+        })
     });
     let options =
         NodeOptions { redacted_toml, application_settings, application_descriptors, ..options };

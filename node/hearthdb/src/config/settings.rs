@@ -317,6 +317,9 @@ keys! {
         /// enables client authentication [default: no authentication]
         #[arg(value_name = "FILE")]
         pub security_tokens: Option<PathBuf>,
+        /// Require credentials, and keep an admin token in data_dir, unless http_listen, no_auth,
+        /// tokens or client_ca is set. Always on in an application
+        pub security_generate_token: bool,
         /// File with the cluster's shared secret: at least 32 characters, the same on every node.
         /// Peers use TLS and must prove that they know it. If the file has several lines, this node
         /// authenticates with the first and accepts any of them from peers

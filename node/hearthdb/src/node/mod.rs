@@ -3,6 +3,7 @@
 //! **Invariant.** Nothing is written to the data directory until the configuration is valid, the
 //! ports are bound and the directory is known to belong to this node.
 
+mod admin_token;
 pub(crate) mod check;
 mod compute_only;
 pub(crate) mod embedded;
@@ -129,9 +130,8 @@ pub(crate) async fn serve(
         );
     }
     config::metrics::register_limit_metrics(&options, &host.registry)?;
-    let security = Security::load(&options.security)
-        .map(Arc::new)
-        .map_err(|error| NodeError::new(Kind::Config, error))?;
+    let mut security =
+        Security::load(&options.security).map_err(|error| NodeError::new(Kind::Config, error))?;
     let security_metrics = SecurityMetrics::register(&host.registry)?;
     let backups =
         check::backup_directory(&options).map_err(|error| NodeError::new(Kind::Config, error))?;
@@ -143,6 +143,11 @@ pub(crate) async fn serve(
         .await
         .map_err(|error| NodeError::new(Kind::Bind, error))?;
     let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
+    if options.generates_token {
+        admin_token::require(&mut security, &options.store)
+            .map_err(|error| NodeError::new(Kind::Store, error))?;
+    }
+    let security = Arc::new(security);
     let state = new_state(&options, &security, &host)?;
     let context = Context::new(&state)?;
     if options.is_store_only {

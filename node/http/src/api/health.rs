@@ -1,11 +1,12 @@
 //! `/livez`, `/readyz` and `/leader`: health checks for supervisors and load balancers.
 
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::{StatusCode, Uri};
+use axum::http::{HeaderValue, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
-use hearthdb_api::headers::HEARTH_BUILD;
+use hearthdb_api::headers::{HEARTH_BUILD, HEARTH_TOKEN_FILE};
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, reject_query};
 use hearthdb_server::request::health::{
     CHECK_NAMES, Check, application_check, format_check, leader_contact_error, ready_checks,
@@ -54,15 +55,24 @@ struct ExcludeQuery {
             headers(
                 ("hearth-build" = String, description = "`unoptimised` in a debug build, \
                     otherwise absent"),
+                ("hearth-token-file" = String, description = "The path of the admin token that \
+                    the node has generated, otherwise absent"),
             )
         ),
         HealthErrors,
     ),
 ))]
-pub(crate) async fn live(uri: Uri) -> Result<Response, Problem> {
+pub(crate) async fn live(
+    State(node): State<Arc<NodeState>>,
+    uri: Uri,
+) -> Result<Response, Problem> {
     let is_verbose = is_verbose(&Parameters::parse(&uri, &["verbose"])?)?;
     let build = cfg!(debug_assertions).then_some([(HEARTH_BUILD, "unoptimised")]);
-    Ok((build, health_response(is_verbose, &[("process", Ok(()))], "")).into_response())
+    // A path with a control character cannot be announced. The log names it too.
+    let token_file = (node.access.admin_token_path.as_ref())
+        .and_then(|path| HeaderValue::from_bytes(path.as_os_str().as_bytes()).ok())
+        .map(|path| [(HEARTH_TOKEN_FILE, path)]);
+    Ok((build, token_file, health_response(is_verbose, &[("process", Ok(()))], "")).into_response())
 }
 
 /// Check readiness

@@ -141,11 +141,6 @@ pub async fn readiness(node: &NodeState) -> &'static str {
     }
 }
 
-/// Returns the result of every readiness check, as in `/readyz?verbose`.
-pub async fn readiness_report(node: &NodeState) -> String {
-    ready_checks(node).await.iter().chain(&application_check(node)).map(format_check).collect()
-}
-
 /// Returns the reason why an open store cannot reach a leader, or `None` if it can.
 pub async fn leader_contact_error(node: &NodeState) -> Option<String> {
     node.store.get()?.leader_contact_error().await

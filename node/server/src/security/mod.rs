@@ -18,6 +18,7 @@ mod revocation;
 pub mod tokens;
 mod verifier;
 
+use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -49,8 +50,10 @@ pub struct Security {
     pub https: Option<Arc<HttpsAcceptor>>,
     /// The same for `app.listen`.
     pub application_https: Option<Arc<HttpsAcceptor>>,
-    /// `None` if no token file is configured.
+    /// `None` if no token file is configured, and the node has generated no token.
     pub tokens: Option<Arc<ArcSwap<TokenList>>>,
+    /// The absolute path of the generated token, and the file that keeps it locked.
+    pub admin_token: Option<(PathBuf, File)>,
     /// `None` if peers are not authenticated: anyone who can reach the peer port is trusted as a
     /// node.
     pub peers: Option<Arc<PeerSecurity>>,
@@ -108,7 +111,14 @@ impl Security {
             }
             None => None,
         };
-        Ok(Self { files: files.clone(), https, application_https, tokens, peers })
+        Ok(Self {
+            files: files.clone(),
+            https,
+            application_https,
+            tokens,
+            admin_token: None,
+            peers,
+        })
     }
 
     fn acceptors(&self) -> impl Iterator<Item = &Arc<HttpsAcceptor>> {

@@ -140,6 +140,14 @@ struct TokenEntry {
 }
 
 impl TokenList {
+    /// Returns a list that has only `token`, with the name and the role `admin`.
+    pub fn of_admin(token: &Token) -> Self {
+        let role = Role::Admin.to_string().into();
+        let grant = Grant { name: "admin".into(), role, prefixes: Vec::new() };
+        let listed = FileToken { record: TokenRecord::new(grant, token), expires_at: None };
+        Self { tokens: HashMap::from([(token.id.clone(), listed)]), certificates: Vec::new() }
+    }
+
     /// Parses the token file.
     ///
     /// # Errors

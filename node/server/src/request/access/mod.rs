@@ -10,6 +10,7 @@ mod failures;
 mod source;
 
 use std::borrow::Cow;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -59,6 +60,8 @@ pub struct AccessControl {
     pub follower: Option<Arc<PolicyFollower>>,
     /// The contents of `security.tokens`.
     pub file: Arc<ArcSwap<TokenList>>,
+    /// The absolute path of the generated admin token, if the node has one.
+    pub admin_token_path: Option<PathBuf>,
     pub passwords: PasswordHasher,
     failures: FailureLimiter,
     /// The failures for names without a password, which must not displace those of the users.
@@ -81,6 +84,7 @@ impl AccessControl {
             has_stored_policy,
             follower,
             file: security.tokens.clone().unwrap_or_default(),
+            admin_token_path: security.admin_token.as_ref().map(|(path, _)| path.clone()),
             passwords: PasswordHasher::default(),
             failures: FailureLimiter::default(),
             unknown_names: FailureLimiter::default(),

@@ -26,6 +26,8 @@ pub const SUPERSEDED_FILE: &str = "superseded";
 pub const CONFIRMED_FILE: &str = "confirmed";
 /// A file that permits one bootstrap; see [`request_bootstrap`](super::request_bootstrap).
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
+/// The token that a node has generated. It stays when the data is replaced.
+pub const ADMIN_TOKEN_FILE: &str = "admin.token";
 /// File that holds the [identity](super::Identity).
 pub const IDENTITY_FILE: &str = "identity.json";
 /// The checksum and a copy of [`IDENTITY_FILE`], which has no checksum itself. It is inside the log
@@ -34,8 +36,8 @@ pub(crate) const IDENTITY_COPY_FILE: &str = "log/.identity";
 /// The time of the last download of a backup. It is inside the log directory for the same reason.
 pub const BACKUP_DOWNLOAD_FILE: &str = "log/.backup-download";
 
-/// Returns whether an entry with this name is created by the file system or desktop environment, as
-/// opposed to being user data.
+/// Returns whether a directory with an entry of this name still counts as empty, because the file
+/// system or desktop environment has created it, or a node that has no data yet.
 pub fn is_system_entry(name: &str) -> bool {
     const NAMES: [&str; 16] = [
         // Quotas and snapshots of ext4, XFS, ZFS, btrfs and network storage
@@ -60,5 +62,7 @@ pub fn is_system_entry(name: &str) -> bool {
     ];
     // Files deleted while open on NFS or FUSE, and per-user trash directories.
     const PREFIXES: [&str; 3] = [".nfs", ".fuse_hidden", ".Trash-"];
-    NAMES.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+    name == ADMIN_TOKEN_FILE
+        || NAMES.contains(&name)
+        || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

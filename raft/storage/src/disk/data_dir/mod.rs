@@ -9,6 +9,7 @@
 //! DIR/state/         checkpoint: sled bases, journals of later changes and value files
 //! DIR/spare/         replaced value files, until every value is verified
 //! DIR/clock          anchor between the wall clock and the cluster clock
+//! DIR/admin.token    the token that the node has generated, if any
 //! DIR/ballast        space reserved for deletes, votes and startup on a full disk
 //! ```
 //!
@@ -52,9 +53,9 @@ pub use crate::disk::data_dir::identity::{
     ADDED_MEMBER_ID_MIN, Identity, read_identity, stored_name,
 };
 pub use crate::disk::data_dir::layout::{
-    BACKUP_DOWNLOAD_FILE, BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE, CONFIRMED_FILE,
-    IDENTITY_FILE, LOCK_FILE, LOG_DIR, QUARANTINE_FILE, REFUSAL_FILE, STATE_COPY_DIR, STATE_DIR,
-    SUPERSEDED_FILE, is_system_entry,
+    ADMIN_TOKEN_FILE, BACKUP_DOWNLOAD_FILE, BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE,
+    CONFIRMED_FILE, IDENTITY_FILE, LOCK_FILE, LOG_DIR, QUARANTINE_FILE, REFUSAL_FILE,
+    STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE, is_system_entry,
 };
 pub(crate) use crate::disk::data_dir::layout::{IDENTITY_COPY_FILE, SPARE_DIR};
 pub use crate::disk::data_dir::operator::{
