@@ -35,7 +35,16 @@ const DATA_FREE_CHECKS: [&str; 7] =
     ["running", "store", "member", "leader", "caught_up", "fsync", "disk"];
 
 /// The beginnings of the names of Hearth's metrics. An application's labels may have any text.
-const METRIC_PREFIXES: [&str; 2] = ["hearth_", "process_"];
+const METRIC_PREFIXES: [&str; 8] = [
+    "hearth_",
+    "process_cpu_seconds_total",
+    "process_max_fds",
+    "process_open_fds",
+    "process_resident_memory_bytes",
+    "process_start_time_seconds",
+    "process_threads",
+    "process_virtual_memory_bytes",
+];
 
 /// Returns the JSON of a cluster's status, or of the problem that replaces it, without other texts
 /// than the [`STATUS_TEXTS`].
