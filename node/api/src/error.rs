@@ -95,6 +95,8 @@ codes! {
         "Duplicate key or value"
     IndexesFull           "indexes_full"            409 stop
         "Index limit reached"
+    HistoryHeld           "history_held"            409 stop
+        "History is held"
     NameTaken             "name_taken"              409 stop
         "Name already in use"
     TokenConfigured       "token_configured"        409 stop

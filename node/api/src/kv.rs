@@ -115,6 +115,9 @@ pub struct CompactRequest {
     /// The oldest revision to keep readable.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub revision: u64,
+    /// Whether to discard the history even if it is held. That fires an alert.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub override_hold: bool,
 }
 
 /// The result of a compaction.

@@ -20,6 +20,7 @@ pub(crate) mod capacity;
 pub(crate) mod election_gate;
 pub(crate) mod expiry_gate;
 pub(crate) mod history_check;
+mod hold_gate;
 pub(crate) mod idempotency_quota;
 pub(crate) mod memory_pressure;
 pub(crate) mod metrics;

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use tracing::Span;
 
 use crate::consensus::bulk_delete::LargeDeleteGuard;
+use crate::consensus::hold_gate::PendingHold;
 use crate::consensus::write_cost::WriteCost;
 
 /// A validated command that is waiting to be proposed.
@@ -41,6 +42,8 @@ pub(crate) struct Caller {
     span: Option<Span>,
     /// It outlives a timeout, because the command may still be applied.
     pub(super) large_delete: Option<LargeDeleteGuard>,
+    /// So does this.
+    pub(super) pending_hold: Option<PendingHold>,
 }
 
 impl Caller {
@@ -51,7 +54,15 @@ impl Caller {
         span: Option<Span>,
     ) -> Self {
         let recipient = Some(recipient);
-        Self { recipient, submitted_at, deadline, is_proposed: false, span, large_delete: None }
+        Self {
+            recipient,
+            submitted_at,
+            deadline,
+            is_proposed: false,
+            span,
+            large_delete: None,
+            pending_hold: None,
+        }
     }
 
     /// Records that the command is being passed to openraft.
@@ -63,6 +74,7 @@ impl Caller {
     pub(crate) fn mark_applied(&mut self, log_index: u64) {
         // Before the response, after which the client may send its next delete.
         self.large_delete = None;
+        self.pending_hold = None;
         if let Some(span) = self.span.take() {
             span.record("hearth.log_index", log_index.cast_signed());
         }

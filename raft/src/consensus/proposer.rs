@@ -30,6 +30,7 @@ use crate::consensus::batcher::ProposalBatcher;
 use crate::consensus::bulk_delete::{self, DeleteSize, LargeDeleteLock};
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::expiry_gate::ExpiryGate;
+use crate::consensus::hold_gate::HoldGate;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
@@ -57,6 +58,7 @@ pub(crate) struct Proposer {
     limits: ProposalLimits,
     idempotency_quota: IdempotencyQuota,
     large_delete: LargeDeleteLock,
+    hold_gate: HoldGate,
     batcher: Arc<ProposalBatcher>,
     clock: Arc<Clock>,
     metrics: Arc<ConsensusMetrics>,
@@ -113,6 +115,7 @@ impl Proposer {
             values,
             idempotency_quota: IdempotencyQuota::new(limits.idempotency),
             large_delete: LargeDeleteLock::default(),
+            hold_gate: HoldGate::default(),
             limits,
             batcher: Arc::new(batcher),
             clock,
@@ -214,7 +217,13 @@ impl Proposer {
         });
         match admitted {
             Ok((decoded, cost)) => {
-                self.propose_if_readable(Proposal { command, decoded, cost, caller });
+                let proposal = Proposal { command, decoded, cost, caller };
+                if HoldGate::applies_to(&proposal.decoded.op) {
+                    let view = || self.view_of_own_term();
+                    self.hold_gate.propose(proposal, &self.batcher, self.clock.now_ms(), view);
+                } else {
+                    self.propose_if_readable(proposal);
+                }
             }
             Err(error) => {
                 self.metrics.count_failed_proposal(&error);
@@ -252,6 +261,16 @@ impl Proposer {
     /// A leader without a state transfers its leadership, and the caller retries with the next one.
     fn view(&self) -> Result<View, ProposeError> {
         self.state.view().ok_or(ProposeError::NotLeader(None))
+    }
+
+    /// Like [`Proposer::view`], but fails until a new leader has applied the entries of its predecessors.
+    fn view_of_own_term(&self) -> Result<View, ProposeError> {
+        let view = self.view()?;
+        let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
+        if view.last_applied.is_none_or(|id| LogIdV1::from(id).term < term) {
+            return Err(ProposeError::NotLeader(None));
+        }
+        Ok(view)
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member
@@ -330,12 +349,7 @@ impl Proposer {
         let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
         // In this order, a batch that is applied meanwhile counts twice instead of not at all.
         let finished_entries = self.batcher.finished_entries();
-        let view = self.view()?;
-        // A new leader does not know what the entries of its predecessor add.
-        let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
-        if view.last_applied.is_none_or(|id| LogIdV1::from(id).term < term) {
-            return Err(ProposeError::NotLeader(None));
-        }
+        let view = self.view_of_own_term()?;
         let DeleteSize { bytes, spare_entries } =
             bulk_delete::check(&view, op, &ranges, spare_bytes)?;
         let queued_entries_max = Some(finished_entries + spare_entries);

@@ -191,13 +191,22 @@ impl Client {
     }
 
     /// Discards the history before `revision` on every node. Requires the admin role. Succeeds
-    /// without effect if that history is already gone, and fails with 400 `future_revision` if the
-    /// revision does not exist yet.
+    /// without effect if that history is already gone. Fails with 400 `future_revision` if the
+    /// revision does not exist yet, and with 409 `history_held` during a [hold](Client::hold_history).
     pub async fn compact(&self, revision: u64) -> Result<CompactResponse, Error> {
+        self.send_compaction(&CompactRequest { revision, override_hold: false }).await
+    }
+
+    /// Like [`Client::compact`], but also discards history that is held, which fires an alert.
+    pub async fn compact_overriding_hold(&self, revision: u64) -> Result<CompactResponse, Error> {
+        self.send_compaction(&CompactRequest { revision, override_hold: true }).await
+    }
+
+    async fn send_compaction(&self, request: &CompactRequest) -> Result<CompactResponse, Error> {
         let call = Call {
             // Repeating a compaction has no effect, so it needs no idempotency key.
             kind: RequestKind::IdempotentWrite,
-            ..Call::write(Method::POST, "/v1/compact", None).json(&CompactRequest { revision })?
+            ..Call::write(Method::POST, "/v1/compact", None).json(request)?
         };
         self.call(call).await?.json()
     }

@@ -125,6 +125,7 @@ fn every_code_is_classified_as_definitive_or_not() {
         "compacted",
         "forbidden",
         "foreign_origin",
+        "history_held",
         "idempotency_full",
         "impossible_change",
         "index_unavailable",

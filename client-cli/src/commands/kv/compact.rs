@@ -1,10 +1,8 @@
 //! `hearth kv compact`
 
-use std::time::Duration;
-
 use hearth_client::client::Client;
+use hearth_client::error::{Code, Error};
 
-use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
@@ -13,34 +11,39 @@ use crate::support::output::Output;
 #[command(
     after_help = "The cluster compacts its history automatically, by age and size. Use this \
         command to discard old values sooner. Afterwards, reads at older revisions fail, as do \
-        watches that resume after an older revision. During `hearth kv hold`, asks for \
-        confirmation. Requires the admin role.\n\
+        watches that resume after an older revision. Fails during `hearth kv hold`. Requires the \
+        admin role.\n\
         With -o json: {\"oldest_revision\"}."
 )]
 pub struct Compact {
     /// Oldest revision to keep readable. `hearth status` shows the current revision
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     pub revision: u64,
-    /// Skip the confirmation prompt during a hold
+    /// Discard the history even if it is held, which fires an alert
     #[arg(long)]
+    pub override_hold: bool,
+    /// Has no effect. The scripts that pass it routinely must not override a hold
+    #[arg(long, hide = true)]
     pub yes: bool,
 }
 
 impl Compact {
     /// Compacts the history and prints the oldest readable revision.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        if !self.yes
-            && let Some(history) = client.cluster().await?.history
-            && let Some(hold_ms) = history.hold_ms
-            && self.revision > history.oldest_revision
-        {
-            let remaining = humantime::format_duration(Duration::from_secs(hold_ms.div_ceil(1000)));
-            confirm(&format!(
-                "The history is held for another {remaining}. Discard it before revision {} anyway?",
-                self.revision
-            ))?;
-        }
-        let response = client.compact(self.revision).await?;
+        let result = if self.override_hold {
+            client.compact_overriding_hold(self.revision).await
+        } else {
+            client.compact(self.revision).await
+        };
+        let response = result.map_err(|error| match error {
+            Error::Api(mut problem) if problem.has_code(Code::HistoryHeld) => {
+                problem.detail = "nothing was discarded. End the hold with `hearth kv hold \
+                    --release`, or pass --override-hold"
+                    .to_owned();
+                Error::Api(problem)
+            }
+            error => error,
+        })?;
         output.json_or_line(
             &response,
             &format!("compacted: the oldest readable revision is {}", response.oldest_revision),

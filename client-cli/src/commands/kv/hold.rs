@@ -12,8 +12,9 @@ use crate::support::output::Output;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "While it is held, the history does not age, and may grow to three quarters \
-        of the disk space that is free or holds history. A lack of space, `hearth kv compact` and \
-        etcd clients can still compact it, which fires an alert. Requires the admin role.\n\
+        of the disk space that is free or holds history. Only a lack of space or `hearth kv \
+        compact --override-hold` compacts it, which fires an alert. The compactions of etcd \
+        clients take effect when the hold ends. Requires the admin role.\n\
         With -o json: {\"oldest_revision\",\"oldest_time\",\"retention_ms\",\"hold_ms\"}."
 )]
 pub struct Hold {

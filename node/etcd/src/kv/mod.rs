@@ -5,6 +5,7 @@
 //! A put or delete is a transaction with one operation, except that a plain put takes the store's
 //! cheaper path.
 
+pub(super) mod compact;
 pub(super) mod read;
 mod reply_size;
 mod request;
@@ -14,9 +15,9 @@ use std::sync::Arc;
 use futures_util::stream::BoxStream;
 use hearthdb_etcd_api::Code;
 use hearthdb_etcd_api::proto::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, RangeStreamResponse, RequestOp, ResponseHeader,
-    ResponseOp, SortTarget, TxnRequest, TxnRequestOp, TxnResponse, TxnResponseOp,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    RangeStreamResponse, RequestOp, ResponseHeader, ResponseOp, SortTarget, TxnRequest,
+    TxnRequestOp, TxnResponse, TxnResponseOp,
 };
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::pacer::Cost;
@@ -311,30 +312,4 @@ async fn txn_response(
         succeeded: reply.succeeded,
         responses,
     })
-}
-
-/// `KV.Compact`: discards the history before a revision.
-pub(super) async fn compact(
-    call: &Call,
-    request: CompactionRequest,
-) -> Result<CompactionResponse, Error> {
-    call.record.audit(format!("revision {}", request.revision));
-    let view = call.linearizable_view().await?;
-    let (oldest, current) = (view.oldest_complete_revision(), view.revision());
-    drop(view);
-    let revision = match u64::try_from(request.revision) {
-        Ok(revision) if revision > current => return Err(EtcdError::FutureRevision.into()),
-        // No revision precedes the first.
-        Ok(0 | 1) if oldest == 0 => current,
-        Ok(revision) if revision > oldest => {
-            // etcd keeps the events at the compacted revision, and the store does not.
-            let revision = revision - 1;
-            let written = call.write(&Op::compact(revision)).await?;
-            // A compaction has no revision of its own for this node to wait for.
-            call.linearizable_view().await?;
-            written.revision
-        }
-        Ok(_) | Err(_) => return Err(EtcdError::Compacted.into()),
-    };
-    Ok(CompactionResponse { header: call.header(revision) })
 }

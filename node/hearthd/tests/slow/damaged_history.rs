@@ -171,9 +171,9 @@ async fn change_that_no_member_has_is_reported_until_it_is_compacted() {
     hearth(cluster, "health --ready").expect_code(0);
 
     let compact = format!("kv compact {revision}");
-    assert_contains(&hearth(cluster, &compact).expect_code(2), ["The history is held", "--yes"]);
+    assert_contains(&hearth(cluster, &compact).expect_code(1), ["is held", "--override-hold"]);
     assert_eq!(compacted_revision(&client).await, compacted);
-    hearth(cluster, &format!("{compact} --yes")).expect_code(0);
+    hearth(cluster, &format!("{compact} --override-hold")).expect_code(0);
     for client in cluster.clients() {
         client.wait_metric(DAMAGE_METRIC, |revision| revision == 0).await;
         client.wait_metric("hearth_history_held_compactions_total", |count| count == 1).await;
@@ -209,7 +209,7 @@ async fn members_with_different_damage_lose_no_change() {
     let compact = format!("kv compact {}", history.revision - 1);
     let status = hearth(cluster, "status").expect_code(1);
     assert!(status.contains(&compact) && status.matches("kv compact").count() == 1, "{status}");
-    hearth(cluster, &format!("{compact} --yes")).expect_code(0);
+    hearth(cluster, &format!("{compact} --override-hold")).expect_code(0);
     for client in cluster.clients() {
         client.wait_metric(DAMAGE_METRIC, |revision| revision == 0).await;
         assert_eq!(compacted_revision(&client).await, history.revision - 1);

@@ -10,6 +10,7 @@ use hearthdb_io::sys::is_disk_full_error;
 use hearthdb_io::threads::background::{Priority, run_with_priority};
 use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::Command;
+use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::deletion_summary::DeletionSummaryV1;
@@ -95,6 +96,9 @@ pub(crate) async fn compact(
             let expired = history.log.revision_at_time(cutoff_ms).min(current);
             revision = revision.max(expired.saturating_sub(1));
         }
+        if !is_held {
+            revision = revision.max(state.with_state(State::deferred_compaction).unwrap_or(0));
+        }
         // A snapshot must end after its receiver's log, so an idle cluster needs one more entry. A
         // compaction that changes nothing provides it.
         let needs_entry = limiter.capacity.snapshot_needed_after() == Some(state.applied_index());
@@ -102,7 +106,7 @@ pub(crate) async fn compact(
             continue;
         }
         let Some(view) = state.with_state(State::clone) else { continue };
-        let encoded = blocking(move || encode_compaction(&view, revision)).await;
+        let encoded = blocking(move || encode_compaction(&view, revision, is_held)).await;
         let command = match encoded.map_err(io::Error::other).flatten() {
             Ok(command) => command,
             Err(error) => {
@@ -118,9 +122,12 @@ pub(crate) async fn compact(
 }
 
 /// Encodes a compaction to `revision`, with a summary of its deletions if all of them are known.
-fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
-    // A compaction that discards nothing must not replace the summary of a migration.
-    let has_summary = revision > state.compacted_revision();
+/// Unless `revision` was chosen in the knowledge of a hold, one that is placed meanwhile prevents it.
+fn encode_compaction(state: &State, revision: u64, is_held: bool) -> io::Result<Command> {
+    // A compaction that discards nothing must not replace the summary of a migration. A client's has none
+    // even if it was deferred, so that it does not count as a shortfall.
+    let has_summary =
+        revision > state.compacted_revision() && revision != state.deferred_compaction();
     let deletions = if has_summary {
         DeletionSummaryV1::encode_through(state, revision).unwrap_or_else(|error| {
             tracing::warn!(%error, "discarding the summary of compacted deletions");
@@ -129,7 +136,11 @@ fn encode_compaction(state: &State, revision: u64) -> io::Result<Command> {
     } else {
         Bytes::new()
     };
-    Ok(Command::encode(&Op::Compact { revision, deletions })?)
+    let mut context = WriteContext::default();
+    if is_held {
+        context.override_hold();
+    }
+    Ok(Command::encode_with_context(&context, &Op::Compact { revision, deletions })?)
 }
 
 /// The callers that wait for a thorough collection. Each is told whether it was complete.

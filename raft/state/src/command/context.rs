@@ -40,6 +40,19 @@ impl Default for WriteContext {
     }
 }
 
+impl WriteContext {
+    /// Lets a compaction discard history that is held. Only the leader reads this mark. It is a limit of 0
+    /// on reads, which no compaction makes, because the layout of the envelope is frozen.
+    pub fn override_hold(&mut self) {
+        self.read_bytes_max = 0;
+    }
+
+    /// Returns whether a compaction has the mark of [`WriteContext::override_hold`].
+    pub fn overrides_hold(&self) -> bool {
+        self.read_bytes_max == 0
+    }
+}
+
 /// The condition that a lock is held with a given fencing token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fence {

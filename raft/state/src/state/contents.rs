@@ -7,6 +7,7 @@ use smol_str::SmolStr;
 
 use crate::command::key::KeyRange;
 use crate::command::level::LEVEL_8;
+use crate::command::op::{Expiry, Op, Precondition};
 use crate::state::ages::AgeList;
 use crate::state::dirty_set::DirtySet;
 use crate::state::history::History;
@@ -27,6 +28,9 @@ pub(super) const SUMMARY_KEY: &str = "\u{0}hearth/deletions";
 /// The internal key that holds the end of a [hold](State::history_hold_ms): the cluster clock, in eight
 /// little-endian bytes.
 pub(super) const HOLD_KEY: &str = "\u{0}hearth/hold";
+/// The internal key that holds [`State::deferred_compaction`], in eight little-endian bytes. An ordinary put
+/// writes it, so that release 0.7.0 can apply the command.
+const DEFERRED_COMPACTION_KEY: &str = "\u{0}hearth/deferred-compaction";
 /// The internal key that holds [`State::wall_clock`].
 pub const WALL_CLOCK_KEY: &str = "\u{0}hearth/wall-clock";
 /// The internal key that holds [`State::application`].
@@ -117,6 +121,28 @@ impl State {
         deadline_ms.checked_sub(now_ms).filter(|left_ms| *left_ms > 0)
     }
 
+    /// Returns the revision to compact to once the history is not held, or 0. It may be compacted already.
+    pub fn deferred_compaction(&self) -> u64 {
+        let stored = self.get(DEFERRED_COMPACTION_KEY).and_then(|record| record.inline_value());
+        stored.and_then(<[u8]>::first_chunk).map_or(0, |bytes| u64::from_le_bytes(*bytes))
+    }
+
+    /// Returns the operation that raises [`State::deferred_compaction`] to `revision`, if it is lower.
+    /// Its precondition fails if another one has been applied since this state.
+    pub fn defer_compaction(&self, revision: u64) -> Option<Op> {
+        let unchanged = match self.get(DEFERRED_COMPACTION_KEY) {
+            Some(record) => Precondition::Revisions(vec![record.revision]),
+            None => Precondition::Absent,
+        };
+        (revision > self.deferred_compaction()).then(|| Op::Put {
+            key: DEFERRED_COMPACTION_KEY.into(),
+            value: revision.to_le_bytes().to_vec().into(),
+            content_type: String::new(),
+            expiry: Expiry::Never,
+            only_if: vec![unchanged],
+        })
+    }
+
     /// Returns whether the leader made the last compaction, instead of a client or a restore.
     pub fn is_compacted_automatically(&self) -> bool {
         self.get(SUMMARY_KEY).is_some()
@@ -158,7 +184,8 @@ impl State {
 
     /// Returns the number of internal keys in which the cluster keeps facts about itself.
     pub fn record_count(&self) -> u64 {
-        let records = [SUMMARY_KEY, HOLD_KEY, WALL_CLOCK_KEY, APPLICATION_KEY];
+        let records =
+            [SUMMARY_KEY, HOLD_KEY, DEFERRED_COMPACTION_KEY, WALL_CLOCK_KEY, APPLICATION_KEY];
         records.iter().filter(|key| self.get(key).is_some()).count() as u64
     }
 
