@@ -12,6 +12,9 @@ use crate::support::failure::Failure;
 use crate::support::output::{Colour, Format, Output};
 use crate::support::text::escape_control_chars;
 
+/// The server's maximum number of recent lines, and the default where a person reads them.
+const LINES_MAX: u64 = 10_000;
+const TERMINAL_LINES: u64 = 1000;
 /// Colours assigned to nodes. All are readable on both dark and light backgrounds.
 const NODE_COLOURS: [Colour; 7] = [
     Colour::Cyan,
@@ -54,14 +57,10 @@ pub struct Logs {
     /// Show only lines for this request ID, as returned in `Hearth-Request-Id`
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
-    /// Maximum number of recent lines to show. Does not limit new lines with --follow
-    #[arg(
-        long,
-        value_name = "N",
-        default_value_t = 1000,
-        value_parser = clap::value_parser!(u64).range(1..=10_000)
-    )]
-    pub limit: u64,
+    /// Maximum number of recent lines to show. Does not limit new lines with --follow [default: 1000
+    /// on a terminal or with --follow, otherwise 10000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=LINES_MAX))]
+    pub limit: Option<u64>,
     /// With --follow, give up if no node can be reached for this long
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = duration::parse)]
     pub reconnect_timeout: Duration,
@@ -70,13 +69,15 @@ pub struct Logs {
 impl Logs {
     /// Prints log lines until the stream ends or Ctrl-C is pressed.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let limit_default =
+            if self.follow || output.is_terminal() { TERMINAL_LINES } else { LINES_MAX };
         let mut logs = client.logs(LogsOptions {
             follow: self.follow,
             node: self.node,
             level: self.level,
             since: self.since,
             request_id: self.request_id,
-            limit: Some(self.limit),
+            limit: Some(self.limit.unwrap_or(limit_default)),
             reconnect_timeout: self.reconnect_timeout,
         });
         let (mut nodes, mut is_reconnecting) = (Vec::new(), false);

@@ -84,6 +84,11 @@ impl Output<'_> {
         }
     }
 
+    /// Returns whether a person reads the results. Otherwise, a list must not stop at a default limit.
+    pub(crate) fn is_terminal(&self) -> bool {
+        self.is_terminal
+    }
+
     /// Prints a diagnostic line to stderr. Call [`Output::flush`] first if earlier results must
     /// appear before it.
     pub fn note(&mut self, text: &str) {

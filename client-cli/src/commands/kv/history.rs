@@ -3,6 +3,7 @@
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::history::KeyChange;
+use hearth_client::list::PAGE_KEYS_MAX;
 
 use super::format::format_local_time;
 use crate::support::failure::Failure;
@@ -15,12 +16,12 @@ use crate::support::text::format_size;
     after_help = "TIME is local, and precise to one second: the change was made at that time \
         or less than a second later. To read a version, pass its revision to `hearth kv get \
         --revision`. Exits with code 3 if the key is not in the history.\n\
-        With -o json: the response of GET /v1/history/{key}."
+        With -o json: one object, as from GET /v1/history/{key}."
 )]
 pub struct History {
     /// Key whose changes to list
     pub key: String,
-    /// Maximum number of changes to list, up to 1000 [default: 100]
+    /// Maximum number of changes to list, up to 1000 [default: 100 on a terminal, otherwise all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=1000))]
     pub limit: Option<u16>,
     /// List only the changes before this revision
@@ -29,9 +30,11 @@ pub struct History {
 }
 
 impl History {
-    /// Prints one page of changes.
+    /// Prints one page of changes, or all of them.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let history = match client.kv_history(&self.key, self.limit, self.before).await {
+        let is_complete = self.limit.is_none() && !output.is_terminal();
+        let limit = if is_complete { Some(PAGE_KEYS_MAX) } else { self.limit };
+        let mut history = match client.kv_history(&self.key, limit, self.before).await {
             Err(error) if error.has_code(Code::NotFound) => {
                 let message = "the node is too old to list a key's history. Upgrade it, or use \
                     `hearth kv watch KEY --exact --after REVISION`";
@@ -39,6 +42,12 @@ impl History {
             }
             result => result?,
         };
+        while is_complete && history.next.is_some() {
+            let page = client.kv_history(&self.key, limit, history.next).await?;
+            history.items.extend(page.items);
+            history.oldest_revision = page.oldest_revision;
+            history.next = page.next;
+        }
         if history.items.is_empty() && history.next.is_none() && self.before.is_none() {
             return Err(Failure::KeyNotFound(self.key));
         }

@@ -14,7 +14,8 @@ use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::{format_size, format_ttl};
 
-const LIMIT_DEFAULT: u64 = 100;
+/// Default number of entries on a terminal.
+const TERMINAL_LIMIT: u64 = 100;
 
 /// Lists keys in byte order. All pages are read at one revision, which is printed to stderr.
 #[derive(Debug, clap::Args)]
@@ -46,10 +47,10 @@ pub struct List {
     /// Start after this key or common prefix, in listing order
     #[arg(long, value_name = "KEY")]
     pub after: Option<String>,
-    /// Maximum number of keys and common prefixes to list [default: 100]
+    /// Maximum number of keys and common prefixes to list [default: 100 on a terminal, otherwise all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
-    /// List all keys, page by page
+    /// List all keys, even on a terminal
     #[arg(long, conflicts_with = "limit")]
     pub all: bool,
     /// List keys in descending order
@@ -127,7 +128,9 @@ impl List {
                     .to_owned(),
             ));
         }
-        let mut remaining = if self.all { u64::MAX } else { self.limit.unwrap_or(LIMIT_DEFAULT) };
+        let limit_default =
+            if output.is_terminal() && !self.all { TERMINAL_LIMIT } else { u64::MAX };
+        let mut remaining = self.limit.unwrap_or(limit_default);
         let page_keys = u16::try_from(remaining).unwrap_or(PAGE_KEYS_MAX).min(PAGE_KEYS_MAX);
         let mut options = list::ListOptions {
             offset: 0,

@@ -107,6 +107,8 @@ async fn writes_match_transcript() {
         ("kv delete k -o json", deleted()),
         ("kv delete k", rejection(404, "key_not_found")),
         ("kv compact 7 --yes", json(r#"{"oldest_revision":8}"#)),
+        ("kv compact 7", rejection(409, "history_held")),
+        ("kv compact 7 --override-hold", json(r#"{"oldest_revision":7}"#)),
         ("kv txn DIR/txn", json(applied)),
         ("kv txn DIR/txn -o json", json(applied)),
         ("kv txn DIR/txn", json(r#"{"succeeded":false,"revision":4,"results":[]}"#)),
@@ -127,6 +129,7 @@ async fn history_and_prefix_deletes_match_transcript() {
     };
     let changes = r#"{"revision":9,"oldest_revision":2,"next":5,"items":[
         {"revision":7,"event":"delete"},{"revision":5,"event":"put","version":2,"bytes":3}]}"#;
+    let earlier = r#"{"revision":9,"oldest_revision":2,"items":[{"revision":3,"event":"put"}]}"#;
     let old_node = || rejection(404, "not_found");
     let cases = [
         ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(1)]),
@@ -138,6 +141,7 @@ async fn history_and_prefix_deletes_match_transcript() {
         ("kv delete --prefix a/", vec![range(true), page(&[], json!({"count": 1500}))]),
         ("kv history k --limit 2 --before 8", vec![json(changes)]),
         ("kv history k", vec![json(r#"{"revision":9,"oldest_revision":2,"items":[]}"#)]),
+        ("kv history k -o json", vec![json(changes), json(earlier)]),
         ("kv history k", vec![old_node()]),
         ("kv list a --at 2020-01-31T14:02:00+01:00", vec![last_page(&[]), last_page(&["a"])]),
         ("kv export a --at 2020-01-31T14:02:00Z", vec![last_page(&[]), last_page(&["a"])]),
@@ -162,6 +166,7 @@ async fn list_matches_transcript() {
         ("kv list --limit 3 --keys-only", vec![last_page(&["a", "b", "c"])]),
         ("kv list --limit 3 --keys-only", two_pages(&["c", "d"])),
         ("kv list --limit 3 --keys-only", two_pages(&["c"])),
+        ("kv list --keys-only", two_pages(&["c", "d"])),
         ("kv list --all --keys-only -o json", two_pages(&["c", "d"])),
         ("kv list --all --consistency local", vec![last_page(&[])]),
         ("kv list --start a --end b --revision 7 -o json", vec![last_page(&[])]),

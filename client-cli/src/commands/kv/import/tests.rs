@@ -76,7 +76,7 @@ fn ttl_continues_instead_of_restarting() {
     let operation_at = |seconds| {
         let line = r#"{"key":"k","text":"v","expires_at":"1970-01-01T00:01:00Z"}"#;
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        super::to_operation(read(line).unwrap().remove(0), false, now)
+        super::to_put(read(line).unwrap().remove(0), now).map(Operation::from)
     };
     let expected = Operation::put("k", "v").ttl(Duration::from_secs(15));
     assert_eq!(operation_at(45), Some(expected));
@@ -107,7 +107,7 @@ async fn suggests_repeating_only_if_that_can_help() {
     ] {
         // An unknown outcome is retried until the timeout.
         let timeout = if can_help { "200ms" } else { "60s" };
-        let line = format!("kv import {} --timeout {timeout}", file.path().display());
+        let line = format!("kv import {} --overwrite --timeout {timeout}", file.path().display());
         let notes = run(&line, vec![problem(status, code, false, outcome)]).await.stderr;
         assert!(notes.contains("at least 0 of 1 key"), "{code}: {notes}");
         assert_eq!(notes.contains("Repeat"), can_help, "{code}: {notes}");

@@ -27,7 +27,7 @@ use super::rows::Cell;
 use super::{default_prefix, find_table};
 use crate::commands::kv::export_format::Entry;
 use crate::commands::kv::import::staging::{Staged, Staging};
-use crate::commands::kv::import::{ImportOutput, write_keys};
+use crate::commands::kv::import::{Existing, ImportOutput, write_keys};
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{Input, quote, write_batch, write_failure};
@@ -118,7 +118,9 @@ impl Import {
 
         let total = format_count(staged.keys, "row");
         let mut counts = ImportOutput::default();
-        let written = write_keys(client, staged, self.skip_existing, &mut counts, output).await;
+        // Without either flag, the table has no rows.
+        let existing = if self.skip_existing { Existing::Skip } else { Existing::Overwrite };
+        let written = write_keys(client, staged, existing, &mut counts, output).await;
         let ImportOutput { set, kept, refused, .. } = counts;
         if let Err(failure) = written {
             output.note(&format!(
