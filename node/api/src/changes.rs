@@ -35,14 +35,22 @@ pub struct Transaction {
     pub time: Option<String>,
     /// Its changes of the selected keys, in order.
     pub changes: Vec<Change>,
-    /// The number of its changes of other keys, except those that Hearth keeps for queues and jobs.
+    /// The number of its changes of other keys, except those of queues, jobs and web sessions.
     pub other_changes: u64,
     /// Up to eight of those keys, from different folders, as far as the principal may read them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_keys: Vec<String>,
+    /// The number of its changes of waiting jobs, which it has enqueued, replaced or cancelled, unless
+    /// they are among the selected keys.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub job_changes: u64,
     /// If a revert made it, the transactions that it undid, in order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reverts: Vec<RevertedTransaction>,
+}
+
+fn is_zero(count: &u64) -> bool {
+    *count == 0
 }
 
 /// A change of a key.

@@ -12,9 +12,10 @@ import { createWriter } from './writer.js';
 /** The server's limit for the range deletes of a transaction. */
 const FOLDER_KEYS_MAX = 100_000;
 const SHOWN_KEYS_MAX = 8;
+const NEVER_REVERTED = /^(hearth\/(queues|schedules)|web_sessions(_deleted)?)\//;
 const CONFIRMATION = 'delete permanently';
 const UNDOABLE =
-  'You can undo this while the history lasts, except for session keys, jobs and Once records.';
+  'You can undo this while the history lasts, except for session keys, web sessions, jobs and Once records.';
 
 /** Returns the first page of the folder, with its count. Throws if the console cannot delete it. */
 async function readFolder(prefix) {
@@ -28,13 +29,15 @@ async function readFolder(prefix) {
 }
 
 /** Returns a warning, unless the node confirms that the history can hold the deleted values. */
-const findUndoWarning = prefix =>
-  getJson('/v1/history', { prefix }).then(
+async function findUndoWarning(prefix) {
+  if (NEVER_REVERTED.test(prefix)) return 'This cannot be undone: a revert leaves these keys alone.';
+  return getJson('/v1/history', { prefix }).then(
     history =>
       !history.is_delete_undoable &&
       'This cannot be undone: the history cannot hold these values. Take a backup first.',
     error => `This may be impossible to undo. Cannot check the history: ${error.message}`,
   );
+}
 
 function renderUndo(prefix, revision) {
   const period = `--to ${revision - 1} --until ${revision}`;

@@ -6,11 +6,11 @@ use hearth_client::error::Code;
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
-use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
 use serde::Serialize;
 
 use super::format::format_key_count;
+use super::revert::plan::find_scope_problem;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
@@ -118,7 +118,7 @@ impl Delete {
             &DeletePrefixOutput { prefix, deleted: keys, revision },
             &format!("deleted {}, revision {revision}", format_key_count(keys)),
         )?;
-        if is_undoable && keys > 0 && !prefix.starts_with(QUEUE_PREFIX) {
+        if is_undoable && keys > 0 && find_scope_problem(prefix).is_none() {
             output.flush()?;
             output.note(&format!(
                 "to undo this delete: hearth kv revert {} --to {} --until {revision}",

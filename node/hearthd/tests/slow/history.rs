@@ -2,8 +2,10 @@
 
 use std::time::{Duration, SystemTime};
 
-use hearthdb_testkit::Options;
+use hearthdb_testkit::http::Client;
 use hearthdb_testkit::overwrites::Overwrites;
+use hearthdb_testkit::{Cluster, Options, address, binary};
+use serde_json::{Value, json};
 
 use crate::fixture::{
     assert_contains, assert_error, hearth, start_cluster, start_single_node, wait_until,
@@ -114,4 +116,40 @@ async fn hold_suspends_both_limits_and_a_short_history_is_reported() {
     })
     .await;
     assert!(std::time::Instant::now() >= held_until);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revert_cancels_or_names_each_job_of_a_working_queue() {
+    const ORDERS: usize = 60;
+    let mut cluster = Cluster::prepare(Options::new(1).flags(["--request-timeout=50s"])).unwrap();
+    let address = address::free_address().unwrap();
+    cluster.set_program(0, Some(&binary::ledger().unwrap()));
+    cluster.add_flag(0, format!("--app-listen={address}"));
+    cluster.restart_all().await.unwrap();
+    let application = Client::new(address).patient();
+    let api = cluster.client(0).patient();
+    let count = async |prefix: &str| {
+        let page = api.get_json(&format!("v1/kv?prefix={prefix}&count=true")).await.unwrap();
+        usize::try_from(page["count"].as_u64().unwrap()).unwrap()
+    };
+    api.send_ok("PUT /v1/kv/hearth/queues/paused", "null").await;
+    let to = api.send_ok("PUT /v1/kv/good", "").await["revision"].take();
+    for id in 0..ORDERS {
+        let order = json!({"series": "s", "id": id.to_string(), "numbering": "key", "pause_ms": 0});
+        let key = id.to_string();
+        let headers = [("content-type", "application/json"), ("idempotency-key", &key)];
+        assert_eq!(application.send("POST /orders", &headers, order).await.status, 200);
+    }
+
+    // The worker and the revert now compete for each job.
+    api.send_ok("DELETE /v1/kv/hearth/queues/paused", "").await;
+    let line = format!("kv revert ledger/orders/ ledger/counters/ --to {to} --yes -o json");
+    let printed = hearth(&cluster, &format!("{line} --timeout 60s"));
+    let report: Value = printed.stdout.parse().expect(&printed.stderr);
+    let jobs = report["jobs"].as_array().unwrap();
+    let finished = jobs.iter().filter(|job| job["status"] == "finished").count();
+    printed.expect_code(jobs.iter().any(|job| job["has_started"] == true).into());
+    assert_eq!(jobs.len(), ORDERS);
+    assert_eq!(count("ledger/shipments/").await, finished);
+    assert_eq!((count("hearth/queues/ship/").await, count("ledger/orders/").await), (0, 0));
 }

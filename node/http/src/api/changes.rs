@@ -195,6 +195,7 @@ fn to_item(
         changes: changes.collect(),
         other_changes: transaction.other_changes,
         other_keys: other_keys.map(|key| key.to_string_lossy().into_owned()).collect(),
+        job_changes: transaction.job_changes,
         reverts: reverts.unwrap_or_default(),
     }
 }

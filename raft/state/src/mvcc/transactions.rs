@@ -5,7 +5,10 @@
 
 use std::io;
 
-use hearthdb_model::keys::{JOB_RECORD_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WORKER_PREFIX};
+use hearthdb_model::keys::{
+    DELETED_WEB_SESSION_PREFIX, JOB_RECORD_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX,
+    WEB_SESSION_PREFIX, WORKER_PREFIX,
+};
 
 use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::{EventCursor, read_change, read_event};
@@ -55,8 +58,10 @@ pub struct Transaction {
     pub clock_ms: Option<u64>,
     /// The selected changes.
     pub events: Vec<Event>,
-    /// The number of its changes outside of the range, except for bookkeeping.
+    /// The number of its changes outside of the range, except for bookkeeping and web sessions.
     pub other_changes: u64,
+    /// The number of the rows of waiting jobs that it has changed, and that are not selected.
+    pub job_changes: u64,
     /// The first of their keys in each folder.
     pub other_keys: Vec<Key>,
     /// The value that it gave [`REVERT_KEY`].
@@ -89,6 +94,19 @@ pub struct ChangeOutline<'a> {
 
 fn is_bookkeeping(key: &[u8]) -> bool {
     BOOKKEEPING_PREFIXES.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+}
+
+/// Returns whether `key` belongs to a web session. A revert leaves those alone, so they must not keep it
+/// from undoing the rest of their transaction.
+fn is_web_session(key: &[u8]) -> bool {
+    [WEB_SESSION_PREFIX, DELETED_WEB_SESSION_PREFIX].iter().any(|it| key.starts_with(it.as_bytes()))
+}
+
+/// Returns whether `key` is that of a job that waits for an attempt: `NAME/STATE/DUE/ID` in the queues.
+fn is_waiting_job(key: &[u8]) -> bool {
+    let rest = key.strip_prefix(QUEUE_PREFIX.as_bytes());
+    let state = rest.and_then(|rest| rest.split(|byte| *byte == b'/').nth(1));
+    matches!(state, Some(b"waiting" | b"scheduled" | b"retrying"))
 }
 
 fn is_internal(key: &[u8]) -> bool {
@@ -140,7 +158,12 @@ impl ChangeScan {
                 if let Change::Put(record) = read_event(&mut lookups, log, change)?.change {
                     transaction.revert = Some(record);
                 }
-            } else if !is_internal(change.key) && !is_bookkeeping(change.key) {
+            } else if is_waiting_job(change.key) {
+                transaction.job_changes += 1;
+            } else if !is_internal(change.key)
+                && !is_bookkeeping(change.key)
+                && !is_web_session(change.key)
+            {
                 transaction.add_other(change.key);
             }
             Ok(true)
@@ -251,6 +274,7 @@ impl Transaction {
             clock_ms: None,
             events: Vec::new(),
             other_changes: 0,
+            job_changes: 0,
             other_keys: Vec::new(),
             revert: None,
         }
@@ -293,7 +317,7 @@ mod tests {
             [
                 "b/1 a/1 b/2 a/2 c/1",
                 "b/1",
-                "hearth/queues/q/1 a/1",
+                "hearth/queues/q/waiting/1/1 web_sessions/1 a/1",
                 "hearth/revert -hearth/revert b/3 -a/1 a/3",
             ]
             .map(write),

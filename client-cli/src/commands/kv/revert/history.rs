@@ -35,13 +35,14 @@ use hearth_client::client::Client;
 use hearth_client::history::{Change, KeyEvent, KeyVersion, RevertedTransaction, Transaction};
 use indicatif::ProgressBar;
 
-use super::plan::{Exclusion, Header, Plan, Record, Step, Values, now_ms};
+use super::job_history;
+use super::plan::{Exclusion, Header, Plan, Record, Step, Values, is_web_session, now_ms};
 use crate::commands::kv::changes::{ChangeStream, describe_others};
 use crate::support::failure::Failure;
 use crate::support::output::{Output, progress_style};
 use crate::support::text::format_count;
 
-/// Reads the history of a new plan, and adds its steps.
+/// Reads the history of a new plan, and adds its steps and its jobs.
 pub(super) async fn add_steps(
     plan: &mut Plan,
     client: &Client,
@@ -54,16 +55,26 @@ pub(super) async fn add_steps(
     let mut history = History::default();
     let mut missing = header.request.revisions.clone();
     let mut selected_reverts = BTreeSet::new();
-    while let Some((range, part)) = stream.next(client).await? {
+    let mut with_jobs = BTreeSet::new();
+    while let Some((range, mut part)) = stream.next(client).await? {
         bar.inc(part.changes.len() as u64);
-        missing.remove(&part.revision);
-        if !part.reverts.is_empty() && is_selected(&header, part.revision) {
+        // The node does not count them among the other changes either.
+        part.changes.retain(|change| !is_web_session(&change.key));
+        if !part.changes.is_empty() {
+            missing.remove(&part.revision);
+        }
+        if part.job_changes > 0 && header.is_selected(part.revision) {
+            with_jobs.insert(part.revision);
+        }
+        if !part.reverts.is_empty() && header.is_selected(part.revision) {
             selected_reverts.insert(part.revision);
         }
         history.add_part(range, part, plan)?;
     }
     drop(bar);
-    if let Some(revision) = missing.first() {
+    let already_undone = history.add_steps_to(plan)?;
+    let affecting_jobs = job_history::add_jobs(plan, &with_jobs, client).await?;
+    if let Some(revision) = missing.difference(&affecting_jobs).next() {
         return Err(Failure::Usage(format!(
             "no key was changed: revision {revision} did not change a selected key. Check it with \
              `hearth kv changes`"
@@ -76,23 +87,17 @@ pub(super) async fn add_steps(
             header.to + 1
         ));
     }
-    let already_undone = history.add_steps_to(plan)?;
     if already_undone > 0 {
         output.note(&format!(
             "earlier reverts have already undone {}. If one went back too far, --undo it first",
             format_count(already_undone, "selected transaction")
         ));
-    } else if plan.steps.is_empty() && header.request.to.is_some() {
+    } else if plan.steps.is_empty() && affecting_jobs.is_empty() && header.request.to.is_some() {
         output.note(
             "no transaction is selected. Check the prefix, and that --to is before the mistake",
         );
     }
     Ok(())
-}
-
-fn is_selected(header: &Header, revision: u64) -> bool {
-    let chosen = &header.request.revisions;
-    revision <= header.until && (chosen.is_empty() || chosen.contains(&revision))
 }
 
 /// The hash of a key's value and content type, or `None` if the key is absent.
@@ -208,7 +213,7 @@ impl History {
             open.other_keys.extend(part.other_keys);
         }
         // A revert that is itself selected is a mistake like any other.
-        if open.reverts.is_empty() && !is_selected(&plan.header, open.number) {
+        if open.reverts.is_empty() && !plan.header.is_selected(open.number) {
             open.reverts = part.reverts;
         }
         part.changes.into_iter().try_for_each(|change| self.add_change(change, plan))
@@ -216,7 +221,7 @@ impl History {
 
     fn add_change(&mut self, change: Change, plan: &mut Plan) -> Result<(), Failure> {
         let Change { key: name, key_base64, event, before, after } = change;
-        let is_selected = is_selected(&plan.header, self.open.number);
+        let is_selected = plan.header.is_selected(self.open.number);
         let is_attached = |version: &KeyVersion| version.session.is_some();
         // An expiry is no decision of a client. The TTL may be the mistake.
         let is_expiry = event == KeyEvent::Expire;
@@ -291,7 +296,7 @@ impl History {
         let number = open.number;
         let others = open.all_changes.saturating_sub(open.changes_in_scope);
         open.other_keys.retain(|key| !header.scope.contains(key));
-        let beyond = (others > 0 && is_selected(header, number))
+        let beyond = (others > 0 && header.is_selected(number))
             .then(|| describe_others(others, &open.other_keys));
         let changes = open.changes.into_boxed_slice();
         self.revisions.insert(number, Revision { number, changes, marks, beyond });
@@ -321,7 +326,7 @@ impl History {
         self.close_revision(&plan.header);
         let mut already_undone = 0;
         while let Some((number, revision)) = self.revisions.pop_last() {
-            if !is_selected(&plan.header, number) {
+            if !plan.header.is_selected(number) {
                 self.keep(&revision);
                 continue;
             }

@@ -8,6 +8,8 @@
 //! 3. `write` applies it, on the condition that no other client has written the keys since. The file
 //!    records the progress, so that the revert can be resumed and undone.
 //!
+//! The `jobs` that those transactions have enqueued are cancelled before the first write.
+//!
 //! Known limitation: an absent key has no revision. If another client creates and deletes it again
 //! after the last check of the history, the key is still restored.
 
@@ -17,9 +19,8 @@ use std::time::Duration;
 use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
-use hearthdb_model::keys::{QUEUE_PREFIX, SCHEDULE_PREFIX};
 
-use self::plan::{Header, Plan, Record, Request, Scope};
+use self::plan::{Header, Plan, Record, Request, Scope, find_scope_problem};
 use super::moment::{Moment, find_clock_problem};
 use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
@@ -29,7 +30,11 @@ use crate::support::text::{format_count, quote_path};
 
 mod file;
 mod history;
-mod plan;
+mod job_history;
+mod job_report;
+mod job_writes;
+mod jobs;
+pub(super) mod plan;
 mod report;
 mod unique;
 mod write;
@@ -50,9 +55,12 @@ const IDLE_MAX: Duration = Duration::from_hours(1);
         Each transaction is undone whole or kept whole. It is kept if a later write to one of its keys \
         is kept, if it also changed keys that are not selected, or if an index refuses an old value. \
         The exit code is then 1. The history does not show what a later transaction only read. Session \
-        keys, jobs and Once records are never reverted.\n\n\
+        keys, web sessions, schedules and Once records are never reverted.\n\n\
+        The jobs that the transactions enqueued are cancelled first, and those that they replaced or \
+        cancelled are restored. If a job has already started, it is named, and the exit code is 1.\n\n\
         With -o json: {\"file\",\"transactions\":{\"undone\",\"kept\":[REVISION],\"split\":[REVISION]},\
-        \"counts\":{STATUS:N},\"keys\":[{\"key\",\"status\",\"revision\",\"reason\"}]}. keys omits the keys \
+        \"counts\":{STATUS:N},\"keys\":[{\"key\",\"status\",\"revision\",\"reason\"}],\
+        \"jobs\":[{\"queue\",\"id\",\"status\",\"has_started\",\"revision\"}]}. keys omits the keys \
         that were reverted.")]
 #[command(group(ArgGroup::new("what").required(true).args(["to", "revision", "resume", "undo"])))]
 pub struct Revert {
@@ -76,7 +84,7 @@ pub struct Revert {
     /// Accept the later writes, and revert every other selected key, even if that splits its transaction
     #[arg(long, conflicts_with = "resume")]
     by_key: bool,
-    /// List every affected key, and neither save nor change anything
+    /// List every affected key and job, and neither save nor change anything
     #[arg(long)]
     dry_run: bool,
     /// Skip the confirmation prompt
@@ -122,16 +130,22 @@ impl Revert {
             None => self.new_plan(request, client, output).await?,
         };
         write::exclude_later_writes(&mut plan, client, output).await?;
+        job_history::follow(&mut plan, client).await?;
         let tables = &super::changes::read_tables(client, output).await;
         if self.dry_run {
             return report::dry_run(&plan, tables, output);
         }
         let transactions = plan.open_steps().count() as u64;
-        if transactions > 0 {
+        let jobs = plan.pending_jobs() as u64;
+        let has_work = transactions > 0 || jobs > 0;
+        if has_work {
             report::preview(&plan, tables, output)?;
             if !self.yes {
                 let verb = if plan.header.is_redo { "Redo" } else { "Undo" };
-                confirm(&format!("{verb} {}?", format_count(transactions, "transaction")))?;
+                confirm(&match transactions {
+                    0 => format!("Change {}?", format_count(jobs, "job")),
+                    _ => format!("{verb} {}?", format_count(transactions, "transaction")),
+                })?;
                 write::exclude_later_writes(&mut plan, client, output).await?;
             }
             plan.save()?;
@@ -140,10 +154,10 @@ impl Revert {
             // Otherwise, repeating the original command would resume it and skip the undone keys.
             Plan::open(path, &plan.header.request.cluster_id)?.end(Record::Undone)?;
         }
-        if transactions > 0 {
+        if has_work {
             let file = quote_path(&plan.file.path);
             output.note(&format!("both versions are saved in {file}"));
-            write::apply(&mut plan, client, output).await.inspect_err(|_| {
+            apply(&mut plan, client, output).await.inspect_err(|_| {
                 output.note(&format!(
                     "the revert is incomplete. To finish it: hearth kv revert --resume {file}"
                 ));
@@ -154,13 +168,10 @@ impl Revert {
     }
 
     fn scope(&self) -> Result<Scope, Failure> {
-        // An earlier cursor would repeat a slot of its schedule.
-        let is_job = |key: &&String| {
-            [QUEUE_PREFIX, SCHEDULE_PREFIX].iter().any(|prefix| key.starts_with(prefix))
-        };
-        if let Some(key) = self.prefixes.iter().find(is_job) {
-            let reason = format!("{key:?} belongs to the queues, which cannot be reverted");
-            return Err(Failure::Usage(reason + ". Use `hearth queue`"));
+        for key in &self.prefixes {
+            if let Some(problem) = find_scope_problem(key) {
+                return Err(Failure::Usage(format!("{key:?} {problem}")));
+            }
         }
         let mut names = self.prefixes.clone();
         names.extend(names.is_empty().then(String::new));
@@ -221,6 +232,8 @@ impl Revert {
         if let Some(path) = &self.undo {
             let mut done = Plan::open(path, &request.cluster_id)?;
             write::resolve_last_request(&mut done, client).await?;
+            job_history::follow(&mut done, client).await?;
+            done.file.flush()?;
             let own_revisions = done.own_revisions.clone();
             let is_redo = !done.header.is_redo;
             let mut plan =
@@ -272,6 +285,13 @@ impl Revert {
         let default = if self.dry_run { std::env::temp_dir().join(name) } else { name.into() };
         Plan::create(self.save.clone().unwrap_or(default), header)
     }
+}
+
+/// Writes a saved plan. No job may run on rows that it was not meant for, so those come in between.
+async fn apply(plan: &mut Plan, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+    job_writes::cancel(plan, client).await?;
+    write::apply(plan, client, output).await?;
+    job_writes::restore(plan, client).await
 }
 
 fn parse_revision(text: &str) -> Result<u64, &'static str> {

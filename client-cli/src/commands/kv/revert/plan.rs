@@ -12,9 +12,13 @@ use std::time::UNIX_EPOCH;
 
 use hearth_client::history::KeyVersion;
 use hearth_client::list::ListOptions;
+use hearthdb_model::keys::{
+    DELETED_WEB_SESSION_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX,
+};
 use serde::{Deserialize, Serialize};
 
 use super::file::{PlanFile, read_header};
+use super::jobs::{Job, Jobs};
 use crate::commands::kv::moment::first_keys;
 use crate::support::failure::Failure;
 
@@ -138,6 +142,13 @@ pub(super) enum Record {
         exclusions: Vec<(usize, Exclusion)>,
         revisions: Vec<Option<u64>>,
     },
+    /// The JSON of a job's row.
+    JobRow(String),
+    /// The jobs that are new or have changed up to this revision, with their indexes.
+    Jobs {
+        revision: u64,
+        jobs: Vec<(usize, Job)>,
+    },
     /// All edits and steps precede this.
     Complete,
     /// This write is about to be sent.
@@ -155,6 +166,7 @@ pub(super) struct Plan {
     pub(super) file: PlanFile,
     pub(super) edits: Vec<Edit>,
     pub(super) steps: Vec<Step>,
+    pub(super) jobs: Jobs,
     /// The revision that each key has unless another client has written it. `None` if it is absent.
     pub(super) key_revisions: HashMap<Arc<str>, Option<u64>>,
     /// The revisions after that of the header that this revert and those before it have written.
@@ -172,6 +184,34 @@ const OPERATION_OVERHEAD_BYTES: usize = 128;
 
 pub(super) fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
+}
+
+/// Returns whether `key` belongs to a web session. Reverting it would undo a logout, or a login.
+pub(super) fn is_web_session(key: &str) -> bool {
+    key.starts_with(WEB_SESSION_PREFIX) || key.starts_with(DELETED_WEB_SESSION_PREFIX)
+}
+
+/// Returns why the keys with `prefix` cannot be reverted, if that is so.
+pub(in crate::commands::kv) fn find_scope_problem(prefix: &str) -> Option<&'static str> {
+    // An earlier cursor would repeat a slot of its schedule.
+    if prefix.starts_with(QUEUE_PREFIX) || prefix.starts_with(SCHEDULE_PREFIX) {
+        Some(
+            "belongs to the queues. Revert the rows of a transaction, which undoes its jobs too, \
+             or use `hearth queue`",
+        )
+    } else {
+        is_web_session(prefix).then_some(
+            "belongs to the web sessions, which are never reverted. Their users must log in again",
+        )
+    }
+}
+
+impl Header {
+    /// Returns whether the transaction of `revision`, which follows `to`, is part of the mistake.
+    pub(super) fn is_selected(&self, revision: u64) -> bool {
+        let chosen = &self.request.revisions;
+        revision <= self.until && (chosen.is_empty() || chosen.contains(&revision))
+    }
 }
 
 impl Scope {
@@ -228,6 +268,7 @@ impl Plan {
             file,
             edits: Vec::new(),
             steps: Vec::new(),
+            jobs: Jobs::default(),
             key_revisions: HashMap::new(),
             last_write: None,
             is_finished: false,
@@ -311,7 +352,11 @@ impl Plan {
                     self.key_revisions.insert(Arc::clone(&edit.key), exists.then_some(revision));
                 }
             }
-            Record::Complete => {}
+            Record::Jobs { revision, jobs } => {
+                self.jobs.revision = revision;
+                jobs.into_iter().for_each(|(index, job)| self.jobs.set(index, job));
+            }
+            Record::JobRow(_) | Record::Complete => {}
             Record::Finished => self.is_finished = true,
             Record::Undone => (self.is_finished, self.is_undone) = (true, true),
         }
@@ -340,7 +385,8 @@ impl Plan {
             }),
             request_bytes: OPERATION_OVERHEAD_BYTES + 2 * key_bytes + version_bytes,
             is_done: false,
-            exclusion: None,
+            // A file of release 0.7.0 may have such a key.
+            exclusion: is_web_session(&values.key).then_some(Exclusion::Session),
             place,
         });
     }
@@ -362,7 +408,7 @@ impl Plan {
                 self.record(Record::Step { step, exclusions: Vec::new(), revisions })?;
             }
         }
-        Ok(())
+        self.add_inverse_jobs(done)
     }
 
     /// Returns whether this number of the edits of `step` is all of its transaction.

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_client::tables::TableSummary;
 use serde_json::{Value, json};
 
+use super::job_report::JobReport;
+use super::jobs::Job;
 use super::plan::{Direction, Edit, Exclusion, Plan, Step, now_ms};
 use crate::commands::kv::format::format_key_count;
 use crate::commands::table::plain_key;
@@ -53,6 +55,7 @@ struct Report<'a> {
     undone: u64,
     kept: Vec<&'a Step>,
     split: Vec<&'a Step>,
+    jobs: JobReport<'a>,
 }
 
 impl Exclusion {
@@ -78,7 +81,8 @@ impl Exclusion {
 impl<'a> Report<'a> {
     fn new(plan: &'a Plan, tables: &'a [TableSummary]) -> Self {
         let (keys, kept, split) = Default::default();
-        let mut report = Self { plan, tables, keys, undone: 0, kept, split };
+        let mut report =
+            Self { plan, tables, keys, undone: 0, kept, split, jobs: JobReport::new(plan) };
         let mut session_keys = BTreeSet::new();
         // The first and the last edit of each key.
         let mut edited = BTreeMap::<&str, (&Edit, &Edit)>::new();
@@ -154,6 +158,7 @@ impl<'a> Report<'a> {
             "transactions": {"undone": self.undone, "kept": kept, "split": split},
             "counts": counts,
             "keys": keys,
+            "jobs": self.jobs.to_json(),
         })
     }
 
@@ -180,6 +185,7 @@ impl<'a> Report<'a> {
                 }));
             }
         }
+        lines.extend(self.jobs.lines(keys_max, steps_max));
         let split_text = if is_pending { "to split" } else { "split" };
         for (steps, text) in [(&self.kept, "kept whole"), (&self.split, split_text)] {
             if !steps.is_empty() {
@@ -205,7 +211,7 @@ impl<'a> Report<'a> {
     fn print(&self, keys_max: usize, output: &mut Output<'_>) -> Result<(), Failure> {
         if output.format == Format::Json {
             output.json(&self.to_json())?;
-        } else if self.plan.steps.is_empty() {
+        } else if self.plan.steps.is_empty() && self.jobs.is_empty() {
             output.line("nothing to revert")?;
         } else {
             self.lines(keys_max, usize::MAX).iter().try_for_each(|line| output.line(line))?;
@@ -215,7 +221,7 @@ impl<'a> Report<'a> {
 }
 
 /// Returns the lines of the first `items_max` items, and one for the rest.
-fn examples<T>(
+pub(super) fn examples<T>(
     items: &[T],
     items_max: usize,
     indent: &str,
@@ -253,7 +259,8 @@ pub(super) fn preview(
     output.flush().map_err(|error| Failure::Failed(format!("no key was changed: {error}")))
 }
 
-/// Prints the counts, and every transaction that is kept or split. Fails if a bad value may remain.
+/// Prints the counts, every transaction that is kept or split, and every job that has started. Fails if
+/// a bad value or the effect of such a job may remain.
 pub(super) fn outcome(
     plan: &Plan,
     tables: &[TableSummary],
@@ -262,25 +269,46 @@ pub(super) fn outcome(
     let report = Report::new(plan, tables);
     report.print(EXAMPLES_MAX, output)?;
     let file = quote_path(&plan.file.path);
-    if plan.edits.iter().any(|edit| edit.is_done) {
+    let is_changed = |job: &Job| job.cancelled_for.is_some() || job.restored_for.is_some();
+    if plan.edits.iter().any(|edit| edit.is_done) || plan.jobs.all.iter().any(is_changed) {
         output.note(&format!("to undo this revert: hearth kv revert --undo {file}"));
     }
+    let problems = Vec::from_iter(job_problem(&report).into_iter().chain(key_problem(&report)));
+    if problems.is_empty() { Ok(()) } else { Err(Failure::Failed(problems.join(" "))) }
+}
+
+/// Says that unwanted jobs have started, if any have.
+fn job_problem(report: &Report<'_>) -> Option<String> {
+    let started = report.jobs.started();
+    (started > 0).then(|| {
+        format!(
+            "{} had already started, so the effects may remain. Check the later writes with \
+             `hearth kv changes --since {}`, and revert those too.",
+            format_count(started, "job"),
+            report.plan.header.to
+        )
+    })
+}
+
+/// Says which bad values may remain, if any may.
+fn key_problem(report: &Report<'_>) -> Option<String> {
+    let plan = report.plan;
     let remaining = report.kept.iter().chain(&report.split);
     if plan.header.request.by_key {
         let exclusions = remaining.flat_map(|step| report.exclusions(step));
         let refused = exclusions.filter(|(_, it)| !matches!(it, Exclusion::Overwritten(_))).count();
         if refused == 0 {
-            return Ok(());
+            return None;
         }
-        return Err(Failure::Failed(format!(
+        return Some(format!(
             "{} could not be reverted. Resolve the conflicts, then run: {}",
             format_key_count(refused as u64),
             command_by_key(plan)
-        )));
+        ));
     }
     let count = remaining.clone().count() as u64;
     if count == 0 {
-        return Ok(());
+        return None;
     }
     let count = format_count(count, "transaction");
     let mut message = match plan.header.request.undo {
@@ -296,11 +324,11 @@ pub(super) fn outcome(
     if exclusions.any(|(_, exclusion)| matches!(exclusion, Exclusion::Overwritten(_))) {
         message += " To keep every transaction whole, first undo the later ones with --revision.";
     }
-    Err(Failure::Failed(format!(
+    Some(format!(
         "{message} To accept the later writes and revert the other keys, although that splits \
          transactions: {}",
         command_by_key(plan)
-    )))
+    ))
 }
 
 /// Returns the command of `plan` with `--by-key`, and with revisions instead of times.

@@ -454,3 +454,39 @@ async fn preserves_metadata_and_skips_sessions_queues_and_expired_keys() {
     assert_eq!([&typed["value_base64"], &typed["content_type"]], ["AP8=", "a/b"]);
     assert!(typed["expires_in_ms"].as_u64().unwrap() < 3_600_000);
 }
+
+#[tokio::test]
+async fn web_sessions_are_neither_brought_back_nor_removed() {
+    let (cluster, admin) = start_single_node(&[]).await;
+    let to = write(&admin, "users/ann=good web_sessions/ann=1").await;
+    let bad = write(&admin, "users/ann=bad web_sessions/ann web_sessions_deleted/ann=1").await;
+    write(&admin, "web_sessions/bob=1").await;
+    let expected = "users/ann=good web_sessions/bob=1 web_sessions_deleted/ann=1";
+    for (number, prefixes) in ["users/", "users/ web", ""].into_iter().enumerate() {
+        let counts = revert(&cluster, &format!("{prefixes} --to {to} --save {number}"), 0);
+        assert_eq!((counts, &*contents(&admin).await), (json!({"changed": 1}), expected));
+        revert(&cluster, &format!("--undo {number}"), 0);
+    }
+    hearth(&cluster, &format!("kv revert web_sessions/ --revision {bad}"))
+        .expect_error(["never reverted"]);
+}
+
+#[tokio::test]
+async fn import_replaces_another_value_only_on_request_and_lists_into_a_pipe_are_complete() {
+    let (cluster, admin) = start_single_node(&[]).await;
+    let lines = (0..1100).map(|n| json!({"key": format!("k/{n}"), "text": "old"}).to_string());
+    fs::write(cluster.directory().join("rows"), Vec::from_iter(lines).join("\n")).unwrap();
+    let import = |flags: &str| hearth(&cluster, &format!("kv import rows --timeout 60s{flags}"));
+    assert_contains(&import("").expect_code(0), ["1100 keys set"]);
+    assert_eq!(stdout(&cluster, "kv list k/ --keys-only").lines().count(), 1100);
+    assert_contains(&import("").expect_code(0), ["0 keys set, 1100 already existed"]);
+
+    write(&admin, "k/1=new k/2").await;
+    let refusal = r#"line 2: "k/1" was refused: it has another value"#;
+    let summary = "1 key set, 1098 already existed, 1 refused";
+    assert_contains(&import("").expect_code(1), [refusal, summary]);
+    import(" --skip-existing").expect_code(0);
+    admin.assert_value("k/1", "new").await;
+    import(" --overwrite").expect_code(0);
+    admin.assert_value("k/1", "old").await;
+}
