@@ -6,7 +6,7 @@
 import { renderChart } from './chart.js';
 import { createTable, el, span, update } from './dom.js';
 import { escapeInvisible, formatAge, formatBytes, formatCount, formatNumber, formatTime } from './format.js';
-import { renderDataStats, renderWarnings, stat } from './overview.js';
+import { listUnreadySearches, renderDataStats, renderWarnings, stat } from './overview.js';
 import { link } from './page.js';
 import { samples } from './samples.js';
 
@@ -36,7 +36,7 @@ export function findLeader(cluster) {
   return cluster.members.find(member => claims(member) && member.term === latestTerm);
 }
 
-function listFaults(member, { stale_release_nodes: stale = [], search_indexes: searches = [] }) {
+function listFaults(member, cluster) {
   const { name, awaited, state, disk_low: isDiskLow, lost_values: lost } = member;
   const faults = [
     !awaited && STATE_FAULTS[state],
@@ -46,8 +46,9 @@ function listFaults(member, { stale_release_nodes: stale = [], search_indexes: s
   ];
   if (member.unready_reason) faults.push('is not ready');
   else {
-    const lacksSearch = searches.some(index => index.node === name && index.state !== 'ready');
-    faults.push(stale.includes(name) && 'runs a stale release', lacksSearch && 'lacks a search index');
+    const isStale = cluster.stale_release_nodes?.includes(name);
+    const lacksSearch = listUnreadySearches(cluster).some(index => index.node === name);
+    faults.push(isStale && 'runs a stale release', lacksSearch && 'lacks a search index');
   }
   return faults.filter(Boolean).map(fault => `${name} ${fault}`);
 }

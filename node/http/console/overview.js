@@ -44,6 +44,9 @@ export const renderDataStats = ({ backup, history, quota }) => [
   quota && renderQuota('Memory quota', quota.memory_bytes, quota.memory_bytes_max),
 ];
 
+export const listUnreadySearches = ({ search_indexes: indexes = [] }) =>
+  indexes.filter(index => ['building', 'failed'].includes(index.state));
+
 /** Returns the problems that need an operator even if every member is healthy. */
 export function renderWarnings(cluster) {
   const { backup, queues = [], unready_indexes: indexes = [], table_scans: scans = [] } = cluster;
@@ -53,7 +56,7 @@ export function renderWarnings(cluster) {
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
   const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
   const builds = indexes.filter(index => index.state === 'failed').length;
-  const searches = (cluster.search_indexes ?? []).filter(index => index.state !== 'ready');
+  const searches = listUnreadySearches(cluster);
   return [
     ...renderIdleQueues(cluster),
     isBackupMissing(backup) &&
