@@ -176,7 +176,8 @@ pub fn is_running(pid: Pid) -> bool {
 
 /// Returns the address of the Unix socket `name` in the abstract namespace.
 pub fn abstract_socket_address(name: &[u8]) -> io::Result<std::os::unix::net::SocketAddr> {
-    std::os::linux::net::SocketAddrExt::from_abstract_name(name)
+    use std::os::linux::net::SocketAddrExt;
+    std::os::unix::net::SocketAddr::from_abstract_name(name)
 }
 
 #[cfg(test)]
