@@ -362,6 +362,10 @@ async fn recognises_the_etcd_port() {
 fn offline_commands_run_the_named_program() {
     for (line, arguments) in [
         ("backup restore b --data-dir d --name n1", "restore --data-dir d --name n1 -- b\n"),
+        (
+            "backup restore b --data-dir d --name n1 --pause-queues=false",
+            "restore --data-dir d --name n1 --pause-queues=false -- b\n",
+        ),
         ("cluster recover --data-dir d", "recover --data-dir d\n"),
         ("cluster bootstrap --data-dir d", "bootstrap --data-dir d\n"),
     ] {
