@@ -10,7 +10,8 @@ use hearthdb_storage::checkpoint;
 use hearthdb_storage::disk::data_dir::{ADDED_MEMBER_ID_MIN, DataDir, STATE_DIR, read_identity};
 use prometheus::Registry;
 
-use crate::recovery::new_cluster::{StagedCluster, TokenPolicy};
+use crate::recovery::new_cluster::StagedCluster;
+use crate::recovery::selection::RestorePolicy;
 use crate::store::test_options::test_options;
 use crate::transport::handshake::client::ConnectError;
 use crate::transport::handshake::message::Channel;
@@ -28,7 +29,7 @@ async fn upgrade_raises_feature_level_durably() {
         Member::new("n1", "h:1"),
         crate::ClusterOrigin::Operator,
         State::default(),
-        TokenPolicy::Drop,
+        RestorePolicy { pauses_queues: false, ..RestorePolicy::default() },
     );
     created.await.unwrap();
     let id = read_identity(dir.path()).unwrap().unwrap().node_id;
@@ -82,7 +83,15 @@ async fn node_that_calls_itself_is_not_refused_as_a_copy() {
     let staged = StagedCluster::create(data_dir, 0, 0).unwrap();
     let member = Member::new("n1", address.clone());
     let origin = crate::ClusterOrigin::Operator;
-    staged.commit(member, origin, State::default(), TokenPolicy::Drop).await.unwrap();
+    staged
+        .commit(
+            member,
+            origin,
+            State::default(),
+            RestorePolicy { pauses_queues: false, ..RestorePolicy::default() },
+        )
+        .await
+        .unwrap();
     let options = StoreOptions {
         peer_advertise: address.clone(),
         stall_timeout: TIMEOUT,

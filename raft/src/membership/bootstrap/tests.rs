@@ -48,7 +48,9 @@ async fn waiting_node_reports_missing_members() {
     let (bootstrap_node, other) = (n1.empty_node(&list), n2.empty_node(&list));
     let message = tokio::select! {
         never = bootstrap_node.serve_status(&n1.listener) => match never {},
-        peers = other.query_peers() => other.reserve_id(&peers).await.unwrap().unwrap_err(),
+        peers = other.query_peers() => {
+            other.reserve_id(&peers, Purpose::EmptyCluster).await.unwrap().unwrap_err()
+        }
     };
     let expected = "first start: all 3 nodes must be up; missing=n3 at 127.0.0.1:1: Connection ref";
     assert!(message.starts_with(expected) && !message.contains("n1"), "{message}");
@@ -347,7 +349,9 @@ async fn node_with_different_list_counts_as_denial_but_not_toward_majority() {
     let n4 = TestNode::new("n4").await;
     let mistyped = n4.empty_node(&[Member::new("n0", n1.member().peer), n4.member()]);
     let message = tokio::select! {
-        wait = async { mistyped.reserve_id(&mistyped.query_peers().await).await } => {
+        wait = async {
+            mistyped.reserve_id(&mistyped.query_peers().await, Purpose::EmptyCluster).await
+        } => {
             wait.unwrap().unwrap_err()
         }
         () = n1.serve(usize::MAX) => unreachable!(),
