@@ -87,7 +87,8 @@ fn traceparent_follows_the_specification() {
         (format!("00-{trace}-{:016}-01", 0), None),
         (context.to_header_value().to_uppercase(), None),
     ] {
-        assert_eq!(parse_traceparent(&header), is_sampled.map(|it| (context, it)), "{header}");
+        let expected = is_sampled.map(|it| (context.clone(), it));
+        assert_eq!(parse_traceparent(&header), expected, "{header}");
     }
 }
 
