@@ -27,7 +27,9 @@ async fn only_an_override_compacts_a_held_history() {
     let first = put(&admin).await;
     hearth(&cluster, &format!("kv compact {first}")).expect_code(0);
     let last = put(&admin).await;
-    hearth(&cluster, "kv hold").expect_code(0);
+    hearth(&cluster, "kv hold --for 7d").expect_code(0);
+    let repeated = hearth(&cluster, "kv hold -o json").expect_json(0);
+    assert!(repeated["hold_ms"].as_u64().unwrap() > 6 * 24 * 3_600_000, "{repeated}");
 
     for flags in ["", " --yes"] {
         hearth(&cluster, &format!("kv compact {last}{flags}"))
