@@ -87,7 +87,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let any_port = ([127, 0, 0, 1], 0);
             let config = Config::new().data_dir(directory.path().join("data"));
-            let config = config.app_listen(any_port).http_listen(any_port).peer_listen(any_port);
+            let config = config.http_listen(any_port).peer_listen(any_port);
             let options = app.resolve(&config).unwrap();
             match run(&options, app.jobs, &[]) {
                 Ok(_) => assert!(is_valid),
