@@ -218,8 +218,12 @@ impl ConnectionArgs {
                     self.endpoints = vec![node];
                     options = Options { token, discovery_interval: None, ..options };
                 }
-                // Some commands need no credentials.
-                Err(reason) => output.note(&reason),
+                // Some commands need no credentials. The other default ports are those of `dev`,
+                // which generates no token.
+                Err(reason) => {
+                    output.note(&reason);
+                    self.endpoints = vec![node];
+                }
             }
         }
         if self.endpoints.is_empty() {
