@@ -131,16 +131,8 @@ async fn replace_guesses(client: &Client, results: &mut Vec<EndpointHealth>) {
             }
             None => continue,
         };
-        let failing = vec![FailedCheck { name: name.to_owned(), reason: reason.to_owned() }];
-        let endpoint = member.name;
-        results.push(EndpointHealth {
-            endpoint,
-            healthy: false,
-            cluster_id: None,
-            took_ms: None,
-            failing,
-            warnings: Vec::new(),
-        });
+        let reason = reason.to_owned();
+        results.push(EndpointHealth::failed(member.name, name, reason));
     }
 }
 
@@ -262,16 +254,20 @@ impl EndpointHealth {
                     ),
                     other => ("ready", other.to_string()),
                 };
-                let failing = vec![FailedCheck { name: name.to_owned(), reason }];
-                Self {
-                    endpoint,
-                    healthy: false,
-                    cluster_id: None,
-                    took_ms: None,
-                    failing,
-                    warnings: Vec::new(),
-                }
+                Self::failed(endpoint, name, reason)
             }
+        }
+    }
+
+    /// Returns the result for an endpoint without a response, which fails only `check`.
+    fn failed(endpoint: String, check: &str, reason: String) -> Self {
+        Self {
+            endpoint,
+            healthy: false,
+            cluster_id: None,
+            took_ms: None,
+            failing: vec![FailedCheck { name: check.to_owned(), reason }],
+            warnings: Vec::new(),
         }
     }
 
