@@ -283,7 +283,7 @@ fn job_problem(report: &Report<'_>) -> Option<String> {
     (started > 0).then(|| {
         format!(
             "{} had already started, so the effects may remain. Check the later writes with \
-             `hearth kv changes --since {}`, and revert those too.",
+             `hearth kv changes --since {}`, and revert any that this revert did not include.",
             format_count(started, "job"),
             report.plan.header.to
         )

@@ -57,9 +57,10 @@ pub fn bootstrap(
             data_dir.display()
         )?;
     }
+    let exception = if *unless_backups { ", unless one finds backups" } else { "" };
     Ok(format!(
         "The node in {} may now create a new cluster, if its name sorts first in initial_cluster.\n\
-         The cluster is created when the initial members are running. \
+         The cluster is created when the initial members are running{exception}. \
          Check with `hearth health`.\n",
         data_dir.display()
     ))
