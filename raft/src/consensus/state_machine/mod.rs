@@ -139,11 +139,14 @@ impl StateMachine {
                     (entry_size(&entry.entry), state.history.log.end());
                 // A new cluster is at revision 1, so compacting that discards nothing.
                 let compacted_revision = state.compacted_revision().max(1);
+                // A hold that follows a compaction in the same entry has not been overridden.
+                let was_held = state.history_hold_ms(state.clock_ms).is_some();
                 let applied = apply_entry(state, entry, &mut self.changes);
                 let outcomes = applied.inspect_err(|_| self.handle.mark_failed())?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 self.handle.count_applied(commands as u64, bytes);
                 if is_first_apply
+                    && was_held
                     && state.compacted_revision() > compacted_revision
                     && state.history_hold_ms(state.clock_ms).is_some()
                 {
