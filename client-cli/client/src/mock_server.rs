@@ -100,8 +100,8 @@ impl MockServer {
 
     async fn listen(address: &str, acceptor: Option<TlsAcceptor>, replies: Vec<Reply>) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
-        let scheme = if acceptor.is_some() { "https" } else { "http" };
-        let endpoint = format!("{scheme}://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let scheme = if acceptor.is_some() { "https://" } else { "" };
+        let endpoint = format!("{scheme}{}", listener.local_addr().unwrap()).parse().unwrap();
         let requests = Arc::new(Mutex::new(Vec::new()));
         let replies = Arc::new(Mutex::new(VecDeque::from(replies)));
         let is_frozen = Arc::new(AtomicBool::new(false));

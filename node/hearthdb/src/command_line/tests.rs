@@ -6,7 +6,9 @@ use super::*;
 use crate::config::{memory, settings};
 
 fn program() -> Program {
-    Program::new("hearthd", "0")
+    let mut program = Program::new("hearthd", "0");
+    program.generates_token = false;
+    program
 }
 
 /// Parses `hearthd ARGS` with the given environment variables.

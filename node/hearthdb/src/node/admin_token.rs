@@ -101,7 +101,7 @@ mod tests {
         ] {
             let options = app.resolve(&config).unwrap();
             assert_eq!(options.generates_token, expected, "{config:?}");
-            assert_eq!(options.redacted_toml.contains("\n# http_listen =\n"), expected);
+            assert_eq!(options.redacted_toml.contains("listen = \"127.0.0.1:8080\""), !expected);
         }
     }
 
