@@ -252,6 +252,21 @@ async fn backups_of_any_member_prevent_an_empty_cluster_but_no_refill() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bootstrap_backup_of_another_member_prevents_an_empty_cluster() {
+    let mut cluster = cluster_with_backup(3, 2).await;
+    let flag = format!("--bootstrap-backup={}", cluster.directory().join("backups").display());
+    cluster.add_flag(2, &flag);
+    (0..3).for_each(|i| lose_disk(&mut cluster, i));
+    (0..3).for_each(|i| cluster.spawn(i).unwrap());
+    wait_unready(&cluster.node(0).client, "n3 has backups").await.unwrap();
+
+    cluster.add_flag(0, flag);
+    cluster.kill_and_restart(0).await.unwrap();
+    wait_for_three_voters(&cluster).await;
+    assert!(has_key(&cluster, "old").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn location_that_cannot_be_listed_does_not_prevent_a_cluster() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let flag = format!("--backup-directory={}", file.path().display());

@@ -468,6 +468,7 @@ fn store_options(s: &Settings) -> StoreOptions {
                 Some(_) => DISCOVERY_PERIOD,
                 None => LOCAL_DISCOVERY_PERIOD,
             },
+            expects_restore: s.bootstrap_backup.is_some(),
             // The rest is set at startup.
             ..BootstrapPolicy::default()
         },

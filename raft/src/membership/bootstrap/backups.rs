@@ -15,7 +15,8 @@ const BACKUPS_VERSION_MIN: u16 = 17;
 impl EmptyNode {
     /// Returns this node's status for a caller with the same member list and protocol `version`.
     pub(super) fn empty_status(&self, version: u16) -> BootstrapResponseV1 {
-        if self.policy.backups.is_some() && version >= BACKUPS_VERSION_MIN {
+        let has_backups = self.policy.backups.is_some() || self.policy.expects_restore;
+        if has_backups && version >= BACKUPS_VERSION_MIN {
             BootstrapResponseV1::EmptyWithBackups
         } else {
             BootstrapResponseV1::Empty
@@ -24,7 +25,8 @@ impl EmptyNode {
 
     /// Returns the name of a member whose backups prevent a new cluster, preferably this node's.
     pub(super) fn member_with_backups<'a>(&'a self, peers: &[PeerStatus<'a>]) -> Option<&'a str> {
-        if self.request() == Some(BootstrapRequest::Unconditional) {
+        // If all members expect a restore, none has a reason to ask for an operator.
+        if self.policy.expects_restore || self.request() == Some(BootstrapRequest::Unconditional) {
             return None;
         }
         if self.policy.backups.is_some() {

@@ -23,6 +23,9 @@ pub struct BootstrapPolicy {
     pub discovery_period: Duration,
     /// This node's backup location, if it has backups. Only an operator then creates a cluster.
     pub backups: Option<String>,
+    /// Whether this node has a backup to bootstrap from. Only the bootstrap node restores one, so
+    /// another member must keep it from creating an empty cluster instead.
+    pub expects_restore: bool,
     /// Receives the reason while the backups of any initial member prevent a new cluster. It has no
     /// path or URL, so a public probe may show it.
     pub wait_reason: watch::Sender<Option<String>>,
