@@ -193,6 +193,9 @@ impl Location {
 
     /// Lists the objects directly under this prefix whose names begin with `start`.
     pub async fn list_starting_with(&self, start: &str) -> Result<Vec<Entry>, Error> {
+        if start.is_empty() {
+            return self.list().await;
+        }
         let mut entries = self.list_or_narrow(vec![start.to_owned()]).await?;
         entries.retain(|entry| entry.name.starts_with(start));
         Ok(entries)

@@ -211,6 +211,17 @@ async fn backups_are_written_pruned_and_restored() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn empty_node_finds_backups_beside_a_stray_key() {
+    for name in ["hearth-a-20260101T000000Z-n1", "manual"] {
+        let bucket = Bucket::start(Quirk::StrayKey).await;
+        let object = (Bytes::new(), SystemTime::now());
+        bucket.contents.lock().unwrap().objects.insert(format!("prod/{name}.backup"), object);
+        let cluster = bucket.start_node(&[DIRECTORY]);
+        wait_for_text(&cluster.node(0).log, "n1 has backups, so no new cluster is created").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backup_counts_although_pruning_is_denied() {
     let bucket = Bucket::start(Quirk::DeleteDenied).await;
     let log = write_backups(&bucket).await;

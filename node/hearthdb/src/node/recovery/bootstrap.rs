@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::Context;
+use hearthdb_s3::listing::PREFIX;
 use hearthdb_storage::disk::data_dir::{BootstrapRequest, Identity};
 
 use crate::backups::location::BackupLocation;
@@ -71,12 +72,14 @@ pub fn bootstrap(
 pub(crate) async fn has_backups(location: &BackupLocation) -> bool {
     let list = async {
         let directory = location.directory()?;
-        let listed = tokio::time::timeout(LISTING_TIMEOUT, directory.list("")).await;
-        listed.with_context(|| format!("no response within {LISTING_TIMEOUT:?}"))?
+        // Another tool's key can make the whole listing slow or impossible, but not the narrow one.
+        anyhow::Ok(
+            !directory.list(PREFIX).await?.is_empty() || !directory.list("").await?.is_empty(),
+        )
     };
-    let listed: anyhow::Result<_> = list.await;
-    match listed {
-        Ok(backups) => !backups.is_empty(),
+    let listed = tokio::time::timeout(LISTING_TIMEOUT, list).await;
+    match listed.with_context(|| format!("no response within {LISTING_TIMEOUT:?}")).flatten() {
+        Ok(has_backups) => has_backups,
         Err(error) => {
             tracing::warn!(%location, "cannot check for backups of an earlier cluster: {error:#}");
             false
