@@ -16,6 +16,7 @@ use hearthdb_raft::{OpenError, StoreOptions};
 use hearthdb_server::security::Security;
 use hearthdb_server::security::tokens::{Token, TokenList};
 use hearthdb_storage::disk::data_dir::{ADMIN_TOKEN_FILE, DataDir, DataDirError};
+use hearthdb_storage::disk::space::Ballast;
 
 use crate::error::NodeError;
 
@@ -36,7 +37,8 @@ pub(super) fn require(security: &mut Security, store: &StoreOptions) -> anyhow::
     }
     let dir = std::path::absolute(&store.data_dir).context("data_dir")?;
     let path = dir.join(ADMIN_TOKEN_FILE);
-    let (token, file) = read_or_create(&dir)
+    let (token, file) = Ballast::new(&dir)
+        .retry_if_full(|| read_or_create(&dir))
         .with_context(|| format!("data_dir: cannot keep the admin token in {}", path.display()))?;
     tracing::info!(file = %path.display(), "clients of Hearth's API need a token, such as this one");
     security.tokens = Some(Arc::new(Arc::new(TokenList::of_admin(&token)).into()));

@@ -27,7 +27,7 @@ pub const BALLAST_BYTES: u64 = 16 << 20;
 
 /// A file that reserves space for essential writes on a full disk.
 #[derive(Debug, Clone)]
-pub(crate) struct Ballast(PathBuf);
+pub struct Ballast(PathBuf);
 
 impl Ballast {
     /// Returns the ballast of `data_dir`.
@@ -55,10 +55,7 @@ impl Ballast {
     ///
     /// # Errors
     /// Returns the error from `write` or from deleting the ballast.
-    pub(crate) fn retry_if_full<T>(
-        &self,
-        mut write: impl FnMut() -> io::Result<T>,
-    ) -> io::Result<T> {
+    pub fn retry_if_full<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         match write() {
             Err(error) if is_disk_full_error(&error) && self.release()? => write(),
             result => result,
