@@ -6,6 +6,9 @@ use hearth_client::error::{Code, Error};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
+const HELD_ADVICE: &str =
+    "nothing was discarded. End the hold with `hearth kv hold --release`, or pass --override-hold";
+
 /// Discards the history before a revision on every node. Current values are not affected.
 #[derive(Debug, clap::Args)]
 #[command(
@@ -30,6 +33,14 @@ pub struct Compact {
 impl Compact {
     /// Compacts the history and prints the oldest readable revision.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        // A node of release 0.7.0 leaves this check to the CLI.
+        if !self.override_hold
+            && let Some(history) = client.cluster().await?.history
+            && history.hold_ms.is_some()
+            && self.revision > history.oldest_revision
+        {
+            return Err(Failure::Failed(format!("the history is held, so {HELD_ADVICE}")));
+        }
         let result = if self.override_hold {
             client.compact_overriding_hold(self.revision).await
         } else {
@@ -37,9 +48,7 @@ impl Compact {
         };
         let response = result.map_err(|error| match error {
             Error::Api(mut problem) if problem.has_code(Code::HistoryHeld) => {
-                problem.detail = "nothing was discarded. End the hold with `hearth kv hold \
-                    --release`, or pass --override-hold"
-                    .to_owned();
+                HELD_ADVICE.clone_into(&mut problem.detail);
                 Error::Api(problem)
             }
             error => error,

@@ -3,7 +3,9 @@
 
 use std::fs;
 
-use hearth_client::mock_server::{Reply, StreamEnd, json, rejection, response, text_reply};
+use hearth_client::mock_server::{
+    Reply, StreamEnd, cluster_reply, json, rejection, response, text_reply,
+};
 use serde_json::{Value, json};
 
 use crate::commands::tests::{Transcript, run};
@@ -106,8 +108,6 @@ async fn writes_match_transcript() {
         ("kv delete k", deleted()),
         ("kv delete k -o json", deleted()),
         ("kv delete k", rejection(404, "key_not_found")),
-        ("kv compact 7 --yes", json(r#"{"oldest_revision":8}"#)),
-        ("kv compact 7", rejection(409, "history_held")),
         ("kv compact 7 --override-hold", json(r#"{"oldest_revision":7}"#)),
         ("kv txn DIR/txn", json(applied)),
         ("kv txn DIR/txn -o json", json(applied)),
@@ -116,6 +116,17 @@ async fn writes_match_transcript() {
         ("kv txn /no/such/file", Reply::Close),
     ] {
         transcript.add(line, vec![reply]).await;
+    }
+    let cluster = |hold_ms: Option<u64>| {
+        let history = json!({"oldest_revision": 2, "retention_ms": 1, "hold_ms": hold_ms});
+        cluster_reply(json!({"members": [{}], "history": history}))
+    };
+    for (line, replies) in [
+        ("kv compact 7 --yes", vec![cluster(None), json(r#"{"oldest_revision":8}"#)]),
+        ("kv compact 7", vec![cluster(None), rejection(409, "history_held")]),
+        ("kv compact 7 --yes", vec![cluster(Some(1))]),
+    ] {
+        transcript.add(line, replies).await;
     }
     transcript.assert_matches_golden("kv/transcripts/writes.txt");
 }

@@ -33,7 +33,7 @@ async fn only_an_override_compacts_a_held_history() {
 
     for flags in ["", " --yes"] {
         hearth(&cluster, &format!("kv compact {last}{flags}"))
-            .expect_error(["history_held", "--override-hold"]);
+            .expect_error(["the history is held", "--override-hold"]);
     }
     // This discards nothing.
     hearth(&cluster, &format!("kv compact {first}")).expect_code(0);
