@@ -7,7 +7,9 @@ use hearthdb_etcd_api::Code;
 use hearthdb_etcd_api::proto::{LeaseGrantRequest, LeaseRevokeRequest};
 use hearthdb_model::keys::QUEUES_PAUSED_KEY;
 use hearthdb_testkit::cluster::options::STABLE_LEADER_FLAGS;
+use hearthdb_testkit::credentials::ADMIN_TOKEN;
 use hearthdb_testkit::etcd_requests::put_request;
+use hearthdb_testkit::http::Client;
 use hearthdb_testkit::{Cluster, Options};
 use serde_json::json;
 
@@ -138,7 +140,8 @@ async fn etcd_snapshot_that_would_lose_data_needs_a_setting() {
     let options = Options { authentication: true, ..Options::new(1).flags(STABLE_LEADER_FLAGS) };
     let mut cluster = start_cluster(Options { etcd_api: true, ..options }).await;
     let client = cluster.node(0).client.patient();
-    let snapshot = async || client.send("POST /v3/maintenance/snapshot", &[], "{}").await;
+    let gateway = Client::new(cluster.node(0).etcd).patient().with_token(Some(ADMIN_TOKEN));
+    let snapshot = async || gateway.send("POST /v3/maintenance/snapshot", &[], "{}").await;
     client.create_token(json!({ "name": "app", "role": "read", "ttl": "1h" })).await;
     let session = client.open_session().await;
     client.send_ok(&format!("PUT /v1/locks/job?session={session}"), "").await;
