@@ -17,7 +17,7 @@ use tokio_rustls::TlsConnector;
 use crate::cli;
 
 /// The admin token of test clusters that require authentication.
-pub(crate) const ADMIN_TOKEN: &str =
+pub const ADMIN_TOKEN: &str =
     "hearth_0000000000000000_0000000000000000000000000000000000000000000000000000000000000000";
 /// The `security.tokens` entry for [`ADMIN_TOKEN`]. The hash is HMAC-SHA-256 of the secret, keyed
 /// by the salt.
