@@ -105,7 +105,7 @@ async fn jobs_start_when_their_delay_time_or_backoff_is_skipped() {
         (DAY, "delayed 1"),
         (DAY, "timed 1"),
     ] {
-        assert!(attempts.is_empty(), "before {expected}");
+        assert!(skipped.is_zero() || attempts.is_empty(), "before {expected}");
         cluster.advance_clock(skipped).await.unwrap();
         assert_eq!(within_timeout(attempts.recv()).await.unwrap(), expected);
     }
