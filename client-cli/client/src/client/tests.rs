@@ -416,6 +416,7 @@ async fn waits_for_node_until_unreachable_timeout() {
 #[test]
 fn debug_output_omits_the_token() {
     let options = Options { token: Some("s3cret".parse().unwrap()), ..Options::default() };
-    let text = format!("{:?}", Client::new(vec!["host1:1".parse().unwrap()], options).unwrap());
+    let client = Client::new(vec!["http://host1:1".parse().unwrap()], options).unwrap();
+    let text = format!("{client:?}");
     assert!(text.contains("host1") && !text.contains("s3cret"), "{text}");
 }
