@@ -80,7 +80,7 @@ fn samples() -> Vec<(&'static str, Value)> {
         ("post /v1/txn", json!({"if": conditions, "then": operations, "else": operations})),
         ("post /v1/indexes/{index}", json!({"if": conditions})),
         ("post /v1/tables/{table}", json!({"rows": [{"row": "{}", "set": {"a": "1"}}]})),
-        ("post /v1/compact", json!({"revision": 1})),
+        ("post /v1/compact", json!({"revision": 1, "override_hold": false})),
         ("post /v1/cluster/leader", json!({"to": "n1"})),
         (
             "post /v1/cluster/members",
