@@ -298,7 +298,7 @@ impl Run {
     /// that.
     pub(super) async fn restore(&mut self, backup: &Path) -> Result<bool> {
         let mut command = process::command(binary::hearthd()?, &[]);
-        command.args(["restore", "--name=n1", "--data-dir"]);
+        command.args(["restore", "--name=n1", "--pause-queues=false", "--data-dir"]);
         command.arg(self.data_dir()).arg(backup);
         self.execute(command).await
     }
