@@ -322,7 +322,6 @@ def restore(survey):
     for node in survey.learners:
         node.kill()
     voter.restart(PATIENT)
-    add_keys(survey.root)
     # A restored cluster has no log from which a member could catch up.
     survey.start_learners(IMPATIENT, is_narrow=True)
     survey.record("installing a snapshot", is_serving=False)
