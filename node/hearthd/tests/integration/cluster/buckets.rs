@@ -235,7 +235,7 @@ async fn backup_counts_although_listing_is_denied() {
     assert_contains(&write_backups(&bucket).await, ["were not deleted: cannot list"]);
     assert_restores(&bucket, &format!("s3://backups/{}", bucket.keys().pop().unwrap())).await;
 
-    let cluster = bucket.start_node(&[DIRECTORY, "--backup-interval=1h"]);
+    let cluster = bucket.start_node(&[DIRECTORY, "--backup-interval=1m"]);
     wait_for_text(&cluster.node(0).log, "wrote a backup").await;
     let status = cluster.client(0).get_json("v1/cluster").await.unwrap();
     assert_eq!(status["backup"]["state"], "recent", "{status}");
