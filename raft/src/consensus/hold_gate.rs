@@ -31,7 +31,7 @@ pub(super) struct HoldGate {
 }
 
 impl HoldGate {
-    /// Returns whether the commands with `op` must pass the gate.
+    /// Returns whether `op` is a hold or a compaction, which [`Self::propose`] must order.
     pub(super) fn applies_to(op: &Op) -> bool {
         matches!(op, Op::Compact { .. } | Op::HoldHistory { .. })
     }

@@ -1,4 +1,4 @@
-//! What a node tells its log and its service manager when it starts, stops or fails.
+//! A node's log lines and systemd notifications at startup, shutdown and failure.
 
 use std::fs::{self, File};
 use std::path::Path;

@@ -64,7 +64,7 @@ pub struct Import {
     fencing: FenceArgs,
 }
 
-/// What an import does with a key that exists.
+/// The conflict policy for a key that already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Existing {
     /// Keeps it, and counts it as refused if its value differs. An import can thus be repeated.

@@ -9,7 +9,7 @@ use super::plan::Plan;
 use super::report::examples;
 use crate::support::text::format_count;
 
-/// What a revert does to a job, or has done.
+/// A job's status in the plan or the result of a revert.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Status {
     Cancel,

@@ -19,7 +19,7 @@ const CONCURRENCY: usize = 16;
 const ROUNDS_MAX: usize = 50;
 const JSON: &str = "application/json";
 
-/// What is at the last known location of a job.
+/// The result of reading a job's last known location.
 enum Found {
     /// The JSON of its row, and the transaction that deletes that.
     Job(String, Txn),

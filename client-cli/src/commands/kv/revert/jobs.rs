@@ -57,7 +57,7 @@ pub(super) enum Removal {
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct SavedRow {
     pub(super) location: Location,
-    /// Where its [`Record::JobRow`] is in the file.
+    /// The byte range of its [`Record::JobRow`] in the plan file.
     pub(super) place: Range<u64>,
 }
 
@@ -99,7 +99,7 @@ pub(super) struct Jobs {
     unrecorded: BTreeSet<usize>,
 }
 
-/// What a plan wants for a job, if the steps that are not kept are all made.
+/// The planned action for a job, assuming that every write of the plan succeeds.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Verdict {
     /// It must not run, because this revision is undone.
