@@ -26,8 +26,8 @@ struct Account {
 const ACCOUNTS: Table<Account, u64> = Table::new("accounts/");
 const BY_RANK: Index<Account, u64, u64> = ACCOUNTS.index(&["rank"]);
 const RESULTS: Table<u64, u64> = Table::new("results/");
-const WORK: Queue<()> = Queue::new("work").attempts(2).backoff(Duration::ZERO);
-const JOB_ROWS: Table<()> = Table::new("hearth/queues/work/");
+const WORK: Queue<()> = Queue::new("pay").attempts(2).backoff(Duration::ZERO);
+const JOB_ROWS: Table<()> = Table::new("hearth/queues/pay/");
 
 /// An ID that no account has.
 const NEVER: u64 = u64::MAX;
@@ -86,7 +86,7 @@ async fn failure(store: &Store) -> Option<(JobLocation, String)> {
         names.iter().all(|name| name.starts_with("failed/"))
     };
     wait_until("the job has ended", has_ended).await;
-    let failed = store.jobs("work", JobState::Failed).try_next().await.unwrap();
+    let failed = store.jobs("pay", JobState::Failed).try_next().await.unwrap();
     failed.map(|(location, row)| (location, row.unwrap().error.unwrap()))
 }
 
@@ -181,7 +181,7 @@ async fn the_position_survives_a_failure_a_new_release_and_a_retry() {
     }
     cluster.upgrade(app("2", WORK, corrected)).await.unwrap();
     let store = remote(&cluster, 0);
-    assert!(store.retry_job("work", job).await.unwrap());
+    assert!(store.retry_job("pay", job).await.unwrap());
     assert_eq!(failure(&store).await, None);
     assert_cents(&store, &[(0..120, 1)]).await;
 
@@ -372,7 +372,7 @@ async fn only_the_current_attempt_can_commit() {
     drop(end);
     let (location, _) = failure(&store).await.unwrap();
     // This attempt has the same number and the same worker.
-    store.retry_job("work", location).await.unwrap();
+    store.retry_job("pay", location).await.unwrap();
     let (current, _end) = within_timeout(attempts.recv()).await.unwrap();
     let refused = pay(stale.store().list(ACCOUNTS), 1, NEVER).await;
     assert_fails(refused, Code::LockLost, "this attempt has ended");
