@@ -17,7 +17,7 @@ from etcd_scenarios.sandbox import (
     TIMEOUT_SECONDS, Sandbox, ensure, ensure_equal, run, wait_until,
 )
 
-TOKENS = pathlib.Path(__file__).resolve().parents[2] / "node/hearthd/tests/tokens.toml"
+TOKENS = pathlib.Path(__file__).resolve().parents[2] / "node/tests/tokens.toml"
 ADMIN_TOKEN = f"hearth_{'3' * 16}_{'3' * 64}"
 # These operations only stream, which the generated client does not support.
 STREAMS = {"watch"}

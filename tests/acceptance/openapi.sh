@@ -59,11 +59,11 @@ curl --silent --fail "http://$http/openapi.json" >"$directory/openapi.json"
 # - Streams never end. GET /v1/watch replays one key from revision 0, which yields an event
 #   immediately, and is closed after that event.
 #   Logs and elections are requested without streaming. The
-#   streams are covered by watch.rs, logs.rs and transcripts.rs in node/hearthd/tests/integration.
+#   streams are covered by watch.rs, logs.rs and transcripts.rs in node/tests/integration.
 # - A write with a large Idempotency-Key-Age correctly gets 504 `outcome_unknown`, so the age is 0.
 # - Membership changes are dry runs, because generated members would remain in this single-node
-#   cluster. Real changes are covered by node/hearthd/tests/integration/transcripts.rs and
-#   node/hearthd/tests/slow/membership.rs.
+#   cluster. Real changes are covered by node/tests/integration/transcripts.rs and
+#   node/tests/slow/membership.rs.
 cat >"$directory/schemathesis.toml" <<'END'
 parameters = { "header.Idempotency-Key-Age" = "0" }
 

@@ -11,7 +11,7 @@ const WIDTHS = { integer: 20, integer128: 40 };
 /** Returns the tables, or none if they are unavailable. Keys are then shown as they are stored. */
 export const readTables = () => getJson('/v1/tables').then(({ items }) => items, () => []);
 
-/** Returns null unless `text` has the type. The format is that of `node/store/src/name`. */
+/** Returns null unless `text` has the type. The format is that of `node/library/store/src/name`. */
 function decodePart(text, type) {
   const width = WIDTHS[type];
   if (!width) return text;

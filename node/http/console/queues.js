@@ -1,7 +1,7 @@
 // The Queues view. Parameters: `queue` is the queue whose failed jobs are shown, by default the
 // first that has any, and `after` selects their page.
 //
-// `node/store/src/queue/layout.rs` defines the keys and values of jobs.
+// `node/library/store/src/queue/layout.rs` defines the keys and values of jobs.
 
 import { button, createTable, el, pageLinks, span, update } from './dom.js';
 import {
@@ -89,7 +89,7 @@ function scheduleRow(schedule) {
 
 /**
  * Returns the transaction that makes a failed job due with all of its attempts, like
- * `retry_job` in `node/store/src/queue/operations.rs`.
+ * `retry_job` in `node/library/store/src/queue/operations.rs`.
  */
 function retryJob({ key, revision, text }, queue, id) {
   const members = splitJson(text).filter(([name]) => !FAILURE_MEMBERS.includes(name));

@@ -79,7 +79,7 @@ class Route(typing.NamedTuple):
         return re.sub(r"^/grpc.health.v1.|^/.*/", "", self.path)
 
 
-# The routes of node/hearthd/examples/hosted.rs, which have their own listener.
+# The routes of node/examples/hosted.rs, which have their own listener.
 APPLICATION_ROUTES = [Route(f"GET /roles/{role}", "", action) for role, action in
                       (("read", "ReadRoute"), ("write", "Write"), ("admin", "Administer"))]
 

@@ -1,4 +1,4 @@
-"""Tests node/hearthd/examples/hosted.rs directly, and behind the files in cluster/application."""
+"""Tests node/examples/hosted.rs directly, and behind the files in cluster/application."""
 
 import argparse
 import contextlib

@@ -1,5 +1,5 @@
 //! Tests of `hearth check` that need no cluster. The others are in
-//! `node/hearthd/tests/slow/check.rs`.
+//! `node/tests/slow/check.rs`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
