@@ -94,7 +94,7 @@ pub fn mark_close_on_exec() -> io::Result<()> {
 
 /// Lowers the priority of the calling thread. `SCHED_IDLE` is unsuitable: on a busy machine, such a
 /// thread keeps a killed process and its ports alive for seconds; see
-/// `findings/idle-thread-delays-exit.sh`.
+/// `tests/findings/idle-thread-delays-exit.sh`.
 pub fn lower_thread_priority(niceness: i32) -> io::Result<()> {
     Ok(rustix::process::nice(niceness).map(drop)?)
 }
