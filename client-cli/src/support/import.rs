@@ -181,3 +181,8 @@ fn to_result(result: BatchOpResult) -> Result<u64, Box<Problem>> {
         }
     }
 }
+
+/// Describes the failure of a temporary file.
+pub(crate) fn staging_error(error: io::Error) -> String {
+    format!("cannot use a temporary file: {error}. Set TMPDIR to a directory with free space")
+}

@@ -8,11 +8,11 @@ use hearthdb_model::keys::{
     DELETED_WEB_SESSION_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX,
 };
 
-use super::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use super::list::BeforeArgs;
-use super::summary::{format_taken, omitted_lines};
 use crate::commands::age::export::{HEADER_ROW, row};
-use crate::commands::kv::export_format::{Begin, End, Entry, Line};
+use crate::data::backup::items::{Item, SESSION_EXPIRY_MIN, read_items};
+use crate::data::backup::summary::{format_taken, omitted_lines};
+use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::text::format_count;

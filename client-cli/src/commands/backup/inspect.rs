@@ -1,16 +1,13 @@
 //! `hearth backup inspect`
 
 use std::fs::File;
-use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use hearth_client::backup::{BackupVerifier, Header};
 use hearthdb_etcd_api::snapshot::{SnapshotReader, is_snapshot};
-use hearthdb_s3::listing::resolve_path;
 
-use super::s3_object;
-use super::summary::print_header;
+use crate::data::backup::read_verified;
+use crate::data::backup::summary::print_header;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::program::ProgramArgs;
@@ -91,50 +88,5 @@ fn summarize_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failur
         Format::Table => fields.iter().try_for_each(|(name, value)| {
             output.line(&format!("{name}: {value}").replace('_', " ").replace('"', ""))
         }),
-    }
-}
-
-/// Passes each chunk of the backup that the argument `file` selects to `visit`, and then verifies
-/// the checksum.
-pub(super) async fn read_verified(
-    file: &Path,
-    mut visit: impl FnMut(&[u8]) -> Result<(), Failure>,
-) -> Result<Header, Failure> {
-    let mut verifier = BackupVerifier::default();
-    let mut consume = |chunk: &[u8]| {
-        verifier.update(chunk);
-        visit(chunk)
-    };
-    let name = if let Some(object) = s3_object(file)? {
-        let mut download = object.download_backup().await?;
-        while let Some(chunk) = download.next_part().await? {
-            consume(&chunk)?;
-        }
-        download.url().to_string()
-    } else if file.as_os_str() == "-" {
-        read_chunks(io::stdin(), Path::new("stdin"), consume)?;
-        "stdin".to_owned()
-    } else {
-        let path = resolve_path(file).map_err(|error| Failure::file("read", file, error))?;
-        let input = File::open(&path).map_err(|error| Failure::file("read", &path, error))?;
-        read_chunks(input, &path, consume)?;
-        path.display().to_string()
-    };
-    verifier.finish().map_err(|invalid| Failure::Failed(format!("{name} {invalid}")))
-}
-
-fn read_chunks(
-    mut input: impl Read,
-    name: &Path,
-    mut consume: impl FnMut(&[u8]) -> Result<(), Failure>,
-) -> Result<(), Failure> {
-    let mut buffer = vec![0; 1 << 18];
-    loop {
-        match input.read(&mut buffer) {
-            Ok(0) => return Ok(()),
-            Ok(len) => consume(&buffer[..len])?,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            Err(error) => return Err(Failure::file("read", name, error)),
-        }
     }
 }

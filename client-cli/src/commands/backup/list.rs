@@ -10,9 +10,9 @@ use hearth_client::backup::{BackupVerifier, HEADER_BYTES_MAX, Header};
 use hearthdb_s3::listing::{SUFFIX, list_directory};
 use serde::Serialize;
 
-use super::s3_object;
-use super::summary::{format_level, format_taken};
-use crate::commands::kv::moment::parse_past_time;
+use crate::data::backup::s3_object;
+use crate::data::backup::summary::{format_level, format_taken};
+use crate::data::moment::parse_past_time;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_size;

@@ -1,20 +1,14 @@
 //! `hearth backup`: saves, lists, inspects and restores backups of the entire store.
 
-use std::path::Path;
-
-use hearthdb_s3::{Location, is_url};
-
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
 pub mod export;
 pub mod inspect;
-pub(super) mod items;
 pub mod list;
 pub mod restore;
 pub mod save;
-pub(super) mod summary;
 
 /// Subcommands of `hearth backup`.
 #[derive(Debug, clap::Subcommand)]
@@ -46,17 +40,6 @@ impl Backup {
             Self::Restore(command) => command.run(output).await,
         }
     }
-}
-
-/// Returns the S3 object that `argument` names, or `None` if it is a file path.
-fn s3_object(argument: &Path) -> Result<Option<Location>, Failure> {
-    let Some(url) = argument.to_str().filter(|text| is_url(text)) else {
-        return Ok(None);
-    };
-    let url = url
-        .parse()
-        .map_err(|reason| Failure::Usage(format!("invalid backup URL {url:?}: {reason}")))?;
-    Ok(Some(Location::new(&url)?))
 }
 
 impl From<hearthdb_s3::Error> for Failure {

@@ -9,8 +9,8 @@ use hearth_client::client::Client;
 use hearthdb_s3::Location;
 use indicatif::ProgressBar;
 
-use super::s3_object;
-use super::summary::{omitted_lines, print_header};
+use crate::data::backup::s3_object;
+use crate::data::backup::summary::{omitted_lines, print_header};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, progress_style};

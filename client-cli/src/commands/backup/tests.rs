@@ -7,9 +7,9 @@ use std::path::Path;
 use hearth_client::mock_server::{MockServer, Reply, StreamEnd, response, sample_backup};
 use hearthdb_model::backup::FORMAT_LATEST;
 
-use super::items::{Item, ItemDecoder};
 use crate::commands;
 use crate::commands::tests::{Run, Transcript, hearth, parse_line, run};
+use crate::data::backup::items::{Item, ItemDecoder};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -173,7 +173,10 @@ fn decodes_the_backup_of_every_release_in_any_chunks() {
                 decoder.push(chunk);
                 while let Some(item) = decoder.next_item() {
                     match item {
-                        Item::Key { expiry: Some(super::items::SESSION_EXPIRY_MIN..), .. } => {}
+                        Item::Key {
+                            expiry: Some(crate::data::backup::items::SESSION_EXPIRY_MIN..),
+                            ..
+                        } => {}
                         Item::Key { key, value, .. } => {
                             let key = String::from_utf8_lossy(key);
                             keys.push(json!([key, BASE64_STANDARD.encode(value)]));

@@ -8,7 +8,7 @@ use hearthdb_api::tables::is_inside;
 use hearthdb_model::index::{Cast, Field, IndexDefinition};
 use serde_json::value::RawValue;
 
-use crate::commands::table::rows::{Cell, Column, ValueType};
+use crate::data::rows::{Cell, Column, ValueType};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 

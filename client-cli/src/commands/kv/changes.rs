@@ -12,8 +12,8 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::format::{format_local_time, preview_value};
-use super::moment::{Moment, find_clock_problem, first_keys};
-use crate::commands::table::plain_key;
+use crate::data::moment::{Moment, find_clock_problem, first_keys};
+use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 use crate::support::text::format_count;

@@ -5,9 +5,9 @@ use std::time::SystemTime;
 use hearth_client::client::Client;
 use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
 
-use super::export_format::{Begin, End, Entry, Line};
 use super::format::format_key_count;
-use super::moment::PastArgs;
+use crate::data::export_format::{Begin, End, Entry, Line};
+use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::Output;

@@ -9,7 +9,7 @@ use hearth_client::list::ListOptions;
 use serde::Serialize;
 
 use super::format::{ValueOutput, to_millis};
-use super::moment::PastArgs;
+use crate::data::moment::PastArgs;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};

@@ -8,7 +8,7 @@ use hearth_client::list::{CommonPrefix, Item, PAGE_KEYS_MAX};
 use serde::Serialize;
 
 use super::format::{ValueOutput, format_key_count, preview_value, to_millis};
-use super::moment::PastArgs;
+use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};

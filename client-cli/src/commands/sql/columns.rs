@@ -4,11 +4,9 @@ use hearth_client::tables::ColumnType;
 use rusqlite::types::{Value, ValueRef};
 
 use super::functions::INSTANT;
-use crate::commands::table::rows::ValueType::{
-    Blob, Boolean, Float, InexactNumber, Integer, WideInteger,
-};
-use crate::commands::table::rows::{Cell, Column, Number, to_exact_float};
-use crate::commands::table::time::TimeStyle;
+use crate::data::rows::ValueType::{Blob, Boolean, Float, InexactNumber, Integer, WideInteger};
+use crate::data::rows::{Cell, Column, Number, to_exact_float};
+use crate::data::time::TimeStyle;
 use crate::support::text::escape_control_chars;
 
 /// The program that is to read a table's definition.

@@ -13,8 +13,8 @@ use rusqlite::types::Value;
 use rusqlite::{Connection, Error, Result};
 
 use super::columns::from_sql;
-use crate::commands::table::rows::to_exact_float;
-use crate::commands::table::time::{TimeStyle, format_utc};
+use crate::data::rows::to_exact_float;
+use crate::data::time::{TimeStyle, format_utc};
 use crate::support::import::quote;
 
 /// The name of the collation of times, and of the function that converts any time to their text.

@@ -15,8 +15,8 @@ use std::io::{self, IsTerminal, Read};
 use std::path::PathBuf;
 
 use self::database::Database;
-use super::table::printer::Layout;
-use super::table::snapshot::SnapshotArgs;
+use crate::data::printer::Layout;
+use crate::data::snapshot::SnapshotArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;

@@ -9,7 +9,7 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::database::{Database, INTERRUPTED};
-use crate::commands::table::printer::Layout;
+use crate::data::printer::Layout;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::sys::sqlite::is_complete;

@@ -17,8 +17,8 @@ use super::dialect;
 use super::tokens::Tokens;
 use super::warnings::{ColumnUse, statement};
 use crate::commands::Cli;
-use crate::commands::table::rows::Rows;
 use crate::commands::tests::{Transcript, run_parsed};
+use crate::data::rows::Rows;
 use crate::usage::parse;
 
 const ROWS: [&str; 3] = [

@@ -7,7 +7,7 @@ use hearth_client::tables::{TableList, TableSummary};
 use hearthdb_api::tables::{CATALOG_PREFIX, OWN_PREFIX, is_inside};
 use serde_json::json;
 
-use super::require_table;
+use crate::data::tables::require_table;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;

@@ -10,7 +10,8 @@ use hearth_client::tables::{RowDraft, TableSummary};
 use hearthdb_store::schema::{Fields, encode_plain_name};
 use serde_json::json;
 
-use super::{check_key_length, plain_key, require_table};
+use super::check_key_length;
+use crate::data::tables::{plain_key, require_table};
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{quote, without_idempotency_key};

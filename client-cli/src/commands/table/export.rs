@@ -3,11 +3,11 @@
 use hearth_client::tables::ColumnType;
 use serde_json::value::RawValue;
 
-use super::printer::{Layout, Printer};
-use super::require_table;
-use super::rows::{Cell, Column, ValueType};
-use super::snapshot::SnapshotArgs;
-use super::time::TimeStyle;
+use crate::data::printer::{Layout, Printer};
+use crate::data::rows::{Cell, Column, ValueType};
+use crate::data::snapshot::SnapshotArgs;
+use crate::data::tables::require_table;
+use crate::data::time::TimeStyle;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};

@@ -5,8 +5,9 @@ use hearth_client::indexes::IndexState;
 use hearth_client::tables::{RowQuery, TableIndex, TableSummary};
 use hearthdb_model::index::{Cast, Field};
 
+use super::describe_indexes;
 use super::list::RangeArgs;
-use super::{describe_indexes, require_table};
+use crate::data::tables::require_table;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;

@@ -1,28 +1,19 @@
 //! `hearth table`: rows by their plain keys and indexed values, and a way in and out.
-//!
-//! These commands and `hearth sql` share three steps: a `snapshot` supplies stored keys, `flat` turns
-//! them into `rows` of cells, and a `printer` writes those.
 
 mod drop;
 mod edit;
 mod export;
 mod find;
-pub(super) mod flat;
 mod import;
 mod list;
-pub(super) mod printer;
-pub(super) mod rows;
-pub(super) mod snapshot;
-pub(super) mod time;
 
 use hearth_client::indexes::IndexState;
-use hearth_client::tables::{TableList, TableSummary};
-use hearthdb_store::schema::{PlainPart, decode_plain_key};
+use hearth_client::tables::TableSummary;
 
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::text::{format_count, shell_quote};
+use crate::support::text::format_count;
 
 /// Subcommands of `hearth table`.
 #[derive(Debug, clap::Subcommand)]
@@ -65,74 +56,6 @@ impl Table {
     }
 }
 
-/// Returns the table with this prefix or name, if there is one. As in SQL, case need not match.
-pub(super) fn find_table<'a>(
-    tables: &'a TableList,
-    name: &str,
-) -> Result<Option<&'a TableSummary>, Failure> {
-    let rules: [&dyn Fn(&TableSummary) -> bool; 4] = [
-        &|table| table.prefix == default_prefix(name),
-        &|table| table.prefix == name,
-        &|table| table.name == name,
-        &|table| table.name.eq_ignore_ascii_case(name) || table.prefix.eq_ignore_ascii_case(name),
-    ];
-    for rule in rules {
-        match Vec::from_iter(tables.items.iter().filter(|table| rule(table))).as_slice() {
-            [] => {}
-            [table] => return Ok(Some(table)),
-            several => {
-                let prefixes = Vec::from_iter(several.iter().map(|table| &table.prefix));
-                let reason = format!("{name} may be any of {prefixes:?}. Write its prefix instead");
-                return Err(Failure::Failed(reason));
-            }
-        }
-    }
-    Ok(None)
-}
-
-/// Returns `name/`, unless the name ends with a separator.
-fn default_prefix(name: &str) -> String {
-    let has_separator = name.ends_with(|last: char| !last.is_alphanumeric());
-    if has_separator { name.to_owned() } else { format!("{name}/") }
-}
-
-/// Like [`find_table`], but fails if there is none.
-pub(super) fn require_table<'a>(
-    tables: &'a TableList,
-    name: &str,
-) -> Result<&'a TableSummary, Failure> {
-    find_table(tables, name)?.ok_or_else(|| {
-        let mut problem = format!("the table {name} does not exist");
-        if tables.is_restricted {
-            problem += ", or this principal may not read all of it";
-        }
-        Failure::Failed(match table_names(tables).as_slice() {
-            [] if tables.is_restricted => format!("{problem}. Use a token that has its prefix"),
-            [] => format!("{problem}. Declare it with App::table, or use `hearth table import`"),
-            names => format!("{problem}. Use one of: {}", names.join(", ")),
-        })
-    })
-}
-
-/// Returns the name of each table, or its prefix if that name would not select it.
-pub(super) fn table_names(tables: &TableList) -> Vec<String> {
-    let names = tables.items.iter().map(|table| match find_table(tables, &table.name) {
-        Ok(Some(found)) if found == table => table.name.clone(),
-        _ => table.prefix.clone(),
-    });
-    names.collect()
-}
-
-/// Returns a row as the arguments of `hearth table get`, such as `users 148`, and any other key as it is.
-pub(super) fn plain_key(tables: &[TableSummary], key: &str) -> String {
-    let Some((table, parts)) = decode_plain_key(tables, key) else { return key.to_owned() };
-    let parts = parts.iter().map(|part| match part {
-        PlainPart::Text(text) => shell_quote(text),
-        _ => part.to_json(),
-    });
-    format!("{} {}", table.name, Vec::from_iter(parts).join(" "))
-}
-
 /// Fails unless there is one value for each part of the key.
 fn check_key_length(table: &TableSummary, values: &[String]) -> Result<(), Failure> {
     if values.len() == table.key.len() {
@@ -155,6 +78,3 @@ fn describe_indexes(table: &TableSummary) -> String {
     });
     Vec::from_iter(indexes).join(", ")
 }
-
-#[cfg(test)]
-mod tests;

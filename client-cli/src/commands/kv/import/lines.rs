@@ -8,8 +8,8 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 
-use crate::commands::kv::export_format::{Entry, Line};
 use crate::commands::kv::format::format_key_count;
+use crate::data::export_format::{Entry, Line};
 
 /// Passes each key to `on_entry`, with its line number. Fails if the input is an incomplete export.
 pub(super) fn read(

@@ -17,8 +17,8 @@ use hearthdb_model::index::IndexDefinition;
 use serde::Serialize;
 
 use self::staging::Staged;
-use super::export_format::Entry;
 use super::format::format_key_count;
+use crate::data::export_format::Entry;
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{

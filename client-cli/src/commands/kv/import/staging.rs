@@ -12,8 +12,8 @@ use hearth_client::limits::{
 use serde_json::Deserializer;
 
 use super::lines;
-use crate::commands::kv::export_format::{Entry, Line};
-use crate::support::import::{Input, quote};
+use crate::data::export_format::{Entry, Line};
+use crate::support::import::{Input, quote, staging_error};
 
 /// The server's maximum TTL.
 const TTL_MAX: Duration = Duration::from_millis(TTL_MS_MAX);
@@ -108,10 +108,6 @@ fn reject_foreign_format(head: &[u8]) -> Result<(), &'static str> {
     } else {
         Ok(())
     }
-}
-
-pub(crate) fn staging_error(error: io::Error) -> String {
-    format!("cannot use a temporary file: {error}. Set TMPDIR to a directory with free space")
 }
 
 /// Returns the reason why a key cannot be imported, as the end of a sentence about the key.

@@ -8,8 +8,8 @@ use hearth_client::kv::Condition;
 use hearth_client::mock_server::problem;
 
 use super::staging::Staged;
-use crate::commands::kv::export_format::Entry;
 use crate::commands::tests::run;
+use crate::data::export_format::Entry;
 use crate::support::import::Input;
 
 const EXPORT: &str = r#"{"begin_export":{"revision":7}}

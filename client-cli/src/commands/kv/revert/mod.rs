@@ -21,7 +21,7 @@ use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
 
 use self::plan::{Header, Plan, Record, Request, Scope, find_scope_problem};
-use super::moment::{Moment, find_clock_problem};
+use crate::data::moment::{Moment, find_clock_problem};
 use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use super::file::{PlanFile, read_header};
 use super::jobs::{Job, Jobs};
-use crate::commands::kv::moment::first_keys;
+use crate::data::moment::first_keys;
 use crate::support::failure::Failure;
 
 /// The selected keys.

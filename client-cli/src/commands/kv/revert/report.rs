@@ -9,7 +9,7 @@ use super::job_report::JobReport;
 use super::jobs::Job;
 use super::plan::{Direction, Edit, Exclusion, Plan, Step, now_ms};
 use crate::commands::kv::format::format_key_count;
-use crate::commands::table::plain_key;
+use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::text::{escape_control_chars, format_count, quote_path, shell_quote};

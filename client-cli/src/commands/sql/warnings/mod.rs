@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use hearth_client::tables::ColumnType;
 
 use super::tokens::{Span, Tokens};
-use crate::commands::table::rows::{Column, ValueType};
+use crate::data::rows::{Column, ValueType};
 
 const ARITHMETIC: [&str; 5] = ["+", "-", "*", "/", "%"];
 const DECIMAL_FUNCTIONS: [&str; 7] = [

@@ -6,9 +6,7 @@ use super::statement::{has_fraction, truncating_casts};
 use super::times::DATE_FUNCTIONS;
 use super::{ARITHMETIC, COUNTS, ColumnUse, EXACT_REMEDY};
 use crate::commands::sql::tokens::{Kind, Span};
-use crate::commands::table::rows::ValueType::{
-    self, Boolean, Float, InexactNumber, Integer, WideInteger,
-};
+use crate::data::rows::ValueType::{self, Boolean, Float, InexactNumber, Integer, WideInteger};
 
 pub(super) const NUMBERS: [ValueType; 4] = [Integer, WideInteger, Float, InexactNumber];
 const NUMERIC_FUNCTIONS: [&str; 4] = ["sum", "total", "avg", "round"];

@@ -4,7 +4,7 @@ use hearthdb_model::index::Timestamp;
 
 use super::ColumnUse;
 use crate::commands::sql::tokens::{Kind, Span};
-use crate::commands::table::rows::ValueType::{Date, DistantTime, FractionalTime};
+use crate::data::rows::ValueType::{Date, DistantTime, FractionalTime};
 
 pub(super) const DATE_FUNCTIONS: [&str; 7] =
     ["date", "time", "datetime", "julianday", "unixepoch", "strftime", "timediff"];

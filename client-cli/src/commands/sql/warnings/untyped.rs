@@ -8,10 +8,10 @@ use serde_json::value::RawValue;
 use super::numbers::{NUMBERS, is_boolean, is_number};
 use super::{ARITHMETIC, ColumnUse, DECIMAL_FUNCTIONS, DEFAULT_FUNCTIONS, EXACT_REMEDY};
 use crate::commands::sql::tokens::Kind;
-use crate::commands::table::rows::ValueType::{
+use crate::data::rows::ValueType::{
     Boolean, DecimalText, IntegerText, Nested, QuantityText, Text, TimeArray, TimeText,
 };
-use crate::commands::table::rows::{Cell, Column};
+use crate::data::rows::{Cell, Column};
 
 /// Maximum nesting that is searched in JSON.
 const JSON_DEPTH_MAX: usize = 16;

@@ -12,7 +12,7 @@ use hearthdb_api::tables::{CHECK_BYTES_MAX, CHECKED_ROWS_MAX};
 use hearthdb_store::schema::Fields;
 
 use crate::commands::kv::import::staging::Staged;
-use crate::commands::table::plain_key;
+use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 

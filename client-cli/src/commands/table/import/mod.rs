@@ -22,12 +22,12 @@ use hearthdb_store::schema::{Fields, check_row, encode_plain_name, to_notation, 
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::flat::COLUMNS_MAX;
-use super::rows::Cell;
-use super::{default_prefix, find_table};
-use crate::commands::kv::export_format::Entry;
 use crate::commands::kv::import::staging::{Staged, Staging};
 use crate::commands::kv::import::{Existing, ImportOutput, write_keys};
+use crate::data::export_format::Entry;
+use crate::data::flat::COLUMNS_MAX;
+use crate::data::rows::Cell;
+use crate::data::tables::{default_prefix, find_table};
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{Input, quote, write_batch, write_failure};

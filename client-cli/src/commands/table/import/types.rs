@@ -13,7 +13,7 @@ use hearth_client::tables::{ColumnInfo, ColumnType, Notation};
 use hearthdb_store::schema::has_type;
 use serde_json::json;
 
-use crate::commands::table::flat::COLUMNS_MAX;
+use crate::data::flat::COLUMNS_MAX;
 use crate::support::failure::Failure;
 use crate::support::import::{Input, quote};
 use crate::support::output::Output;

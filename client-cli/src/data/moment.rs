@@ -23,9 +23,9 @@ const EXPECTED: &str = "expected a revision, or a time such as 14:02, '2030-01-3
 
 /// A time or a revision.
 #[derive(Debug, Clone)]
-pub(super) struct Moment {
+pub(crate) struct Moment {
     /// The argument as it was given.
-    pub(super) text: String,
+    pub(crate) text: String,
     position: Position,
 }
 
@@ -68,14 +68,14 @@ impl PastArgs {
 }
 
 /// Returns the first few keys of `prefix`, for a request that needs only the permission to read some.
-pub(super) fn first_keys(prefix: &str) -> ListOptions {
+pub(crate) fn first_keys(prefix: &str) -> ListOptions {
     let end = Some(format!("{prefix}\u{1}"));
     ListOptions { prefix: prefix.to_owned(), end, ..ListOptions::default() }
 }
 
 /// Returns a description if this machine and the members do not agree on the time. The client must be
 /// allowed to read `keys`.
-pub(super) async fn find_clock_problem(
+pub(crate) async fn find_clock_problem(
     keys: &ListOptions,
     client: &Client,
 ) -> Result<Option<String>, Failure> {
@@ -104,18 +104,18 @@ pub(crate) fn parse_past_time(text: &str) -> Result<SystemTime, String> {
 
 impl Moment {
     /// Parses a moment, or an age without `ago`.
-    pub(super) fn or_age(text: &str) -> Result<Self, String> {
+    pub(crate) fn or_age(text: &str) -> Result<Self, String> {
         let as_age = || if text == "0" { None } else { format!("{text} ago").parse().ok() };
         text.parse().or_else(|error| as_age().ok_or(error))
     }
 
-    pub(super) fn is_time(&self) -> bool {
+    pub(crate) fn is_time(&self) -> bool {
         matches!(self.position, Position::Time(_))
     }
 
     /// Returns the revision, and prints how a time was understood. The client must be allowed to
     /// read `keys`.
-    pub(super) async fn resolve(
+    pub(crate) async fn resolve(
         &self,
         keys: &ListOptions,
         client: &Client,

@@ -8,7 +8,7 @@ use crate::support::text::escape_control_chars;
 /// Number of rows that are aligned together. Later columns can only become wider.
 const ALIGNED_ROWS: usize = 1000;
 /// A longer cell shifts the rest of its line, instead of widening its column.
-pub(super) const WIDTH_MAX: usize = 60;
+pub(crate) const WIDTH_MAX: usize = 60;
 
 /// The format of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Printer {
 }
 
 /// Returns a cell for a person, on one line.
-pub(super) fn to_display(cell: &Cell<'_>) -> String {
+pub(crate) fn to_display(cell: &Cell<'_>) -> String {
     let placeholder = if *cell == Cell::Absent { "(none)" } else { "NULL" };
     escape_control_chars(&cell.to_text().unwrap_or(placeholder.into()))
 }

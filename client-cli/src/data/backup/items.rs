@@ -11,7 +11,7 @@ use hearthdb_model::backup::ITEMS_MAGIC;
 use hearthdb_model::keys::INDEX_PREFIX;
 use hearthdb_model::limits::RESERVED_PREFIX;
 
-use super::inspect::read_verified;
+use super::read_verified;
 use crate::support::failure::Failure;
 
 /// A frame begins with the length and the checksum of its item.
@@ -24,7 +24,7 @@ const KEY: u8 = 1;
 const AGES: u8 = 2;
 const END: u8 = 8;
 /// An expiry from this value on is not a time, but identifies a session.
-pub(super) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
+pub(crate) const SESSION_EXPIRY_MIN: u64 = 1 << 46;
 
 /// A part of a backup.
 pub(crate) enum Item<'a> {
@@ -82,7 +82,7 @@ enum Stage {
 
 /// Splits chunks of a backup into items. Holds at most one item and one chunk.
 #[derive(Default)]
-pub(super) struct ItemDecoder {
+pub(crate) struct ItemDecoder {
     buffer: Vec<u8>,
     consumed: usize,
     stage: Stage,
@@ -90,7 +90,7 @@ pub(super) struct ItemDecoder {
 
 impl ItemDecoder {
     /// Adds a chunk. Call [`Self::next_item`] until it returns `None` before adding another.
-    pub(super) fn push(&mut self, chunk: &[u8]) {
+    pub(crate) fn push(&mut self, chunk: &[u8]) {
         self.buffer.drain(..std::mem::take(&mut self.consumed));
         if self.buffer.len() > FRAME_BYTES_MAX {
             self.stage = Stage::Invalid;
@@ -100,12 +100,12 @@ impl ItemDecoder {
     }
 
     /// Returns whether all items were decoded.
-    pub(super) fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.stage == Stage::Complete
     }
 
     /// Returns the next item of the chunks so far.
-    pub(super) fn next_item(&mut self) -> Option<Item<'_>> {
+    pub(crate) fn next_item(&mut self) -> Option<Item<'_>> {
         let rest = &self.buffer[self.consumed..];
         let item = match self.stage {
             Stage::Complete | Stage::Invalid => return None,

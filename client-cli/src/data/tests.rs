@@ -108,7 +108,7 @@ fn an_exact_name_wins_over_a_similar_one() {
         ("POST_TAGS", Ok(Some("post-tags/"))),
         ("post", Ok(None)),
     ] {
-        let found = super::find_table(&tables, name).map_err(drop);
+        let found = super::tables::find_table(&tables, name).map_err(drop);
         assert_eq!(found.map(|it| it.map(|table| table.prefix.as_str())), expected, "{name}");
     }
 }

@@ -9,7 +9,7 @@ use crate::support::output::{Format, Output};
 use crate::support::text::{escape_control_chars, format_size};
 
 /// Prints the backup header, either one field per line or as JSON.
-pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
+pub(crate) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
     if output.format == Format::Json {
         return output.json(header);
     }
@@ -33,7 +33,7 @@ pub(super) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
 }
 
 /// Formats the feature level, which releases up to 0.6.0 do not record.
-pub(super) fn format_level(header: &Header) -> String {
+pub(crate) fn format_level(header: &Header) -> String {
     header.feature_level.map_or_else(|| "-".to_owned(), |level| level.to_string())
 }
 

@@ -11,12 +11,12 @@ use hearthdb_api::columns::VALUE_COLUMN;
 use hearthdb_store::schema::{Fields, PlainPart, decode_plain_name, has_type};
 use serde_json::value::RawValue;
 
-use super::plain_key;
 use super::rows::{Cell, RowTally, Rows, make_unique};
+use super::tables::plain_key;
 use crate::support::failure::Failure;
 
 /// Half of SQLite's limit.
-pub(super) const COLUMNS_MAX: usize = 1000;
+pub(crate) const COLUMNS_MAX: usize = 1000;
 
 /// The rows of a table, and what a reader should know about them.
 pub(crate) struct FlatTable {
@@ -34,7 +34,7 @@ impl FlatTable {
     }
 
     /// Describes each column that has values of another type.
-    pub(super) fn type_warnings(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn type_warnings(&self) -> impl Iterator<Item = String> {
         let columns = self.rows.visible_columns();
         columns.filter_map(|it| Some(format!("the column {} {}", it.name, it.type_warning()?)))
     }

@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
 use super::time::{TimeStyle, format_utc, is_date};
-use crate::commands::kv::import::staging::staging_error;
 use crate::support::failure::Failure;
+use crate::support::import::staging_error;
 use crate::support::text::format_count;
 
 /// Smaller results need no file.

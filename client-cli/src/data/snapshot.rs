@@ -12,11 +12,11 @@ use hearthdb_api::tables::CATALOG_PREFIX;
 use hearthdb_model::index::IndexDefinition;
 use tokio::task::spawn_blocking;
 
+use super::backup::items::{Item, read_items};
+use super::backup::summary::{format_taken, omitted_lines};
 use super::flat::{FlatTable, Flattener};
+use super::moment::PastArgs;
 use super::rows::{Cell, Rows};
-use crate::commands::backup::items::{Item, read_items};
-use crate::commands::backup::summary::{format_taken, omitted_lines};
-use crate::commands::kv::moment::PastArgs;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
