@@ -96,8 +96,8 @@ impl DropTable {
         }
         match members.iter().find(|member| member.tables.is_none() && !member.awaited) {
             Some(Member { name, .. }) if !self.force => Err(format!(
-                "{name} may declare it, but is unreachable, has not started its application, or runs \
-                 Hearth 0.6.0. Correct that, or pass --force"
+                "{name} may declare it, but is unreachable or has not started its application. \
+                 Correct that, or pass --force"
             )),
             _ => Ok(()),
         }

@@ -24,8 +24,8 @@ use crate::support::failure::Failure;
 use crate::support::import::{progress_bar, without_idempotency_key};
 use crate::support::output::Output;
 
-/// Maximum number of keys in a request. With two operations for [`REVERT_KEY`], a node of 0.6.0 accepts it too.
-const KEYS_MAX: usize = 998;
+/// Maximum number of keys in a request. With their conditions, that is within the limit of every feature level.
+const KEYS_MAX: usize = 1000;
 /// Maximum number of steps in a request, and the size of the list that names them, in Base64.
 const STEPS_MAX: usize = 2000;
 const STEP_LIST_BYTES_MAX: usize = 96 * STEPS_MAX;

@@ -5,7 +5,6 @@ use std::mem;
 use std::rc::Rc;
 
 use hearth_client::client::Client;
-use hearth_client::error::Error;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
 use hearth_client::tables::{RowDraft, TableSummary};
 use hearthdb_api::tables::{CHECK_BYTES_MAX, CHECKED_ROWS_MAX};
@@ -29,13 +28,7 @@ pub(super) async fn report_unreadable_rows(
     let mut invalid = 0;
     let mut check = async |batch: Vec<(u64, RowDraft)>| {
         let (lines, drafts): (Vec<_>, _) = batch.into_iter().unzip();
-        let verdicts = match client.check_rows(&table.prefix, drafts).await {
-            // A node of 0.6.0 cannot check rows, and its catalog has no types.
-            Err(Error::Api(problem)) if problem.is_unknown_request() && !table.has_application => {
-                Vec::new()
-            }
-            result => result?,
-        };
+        let verdicts = client.check_rows(&table.prefix, drafts).await?;
         for (line, verdict) in lines.into_iter().zip(verdicts) {
             if let Some(reason) = verdict.error {
                 invalid += 1;

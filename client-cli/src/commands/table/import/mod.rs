@@ -389,7 +389,6 @@ impl<'a> RowEncoder<'a> {
     async fn declare(&self, client: &Client) -> Result<(), Failure> {
         let has_application = self.table.has_application;
         let table = if has_application { self.table } else { &self.imported };
-        // A node of 0.6.0 omits the types, which writing the entry back would erase.
         if table == self.table && table.has_key_names && self.key_types.is_empty() {
             return Ok(());
         }
