@@ -1,5 +1,5 @@
 //! Tables whose types are not known in advance: `/v1/tables`. A program that knows them should use the
-//! typed [`store`](crate::store). Needs nodes of 0.6.0 or later.
+//! typed [`store`](crate::store).
 
 pub use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation};
 use hearthdb_api::tables::{CheckRequest, CheckResponse};
@@ -42,19 +42,11 @@ pub struct RowQuery {
 impl Client {
     /// Returns the tables that this client may read.
     pub async fn tables(&self, consistency: Consistency) -> Result<TableList, Error> {
-        let mut tables: TableList =
-            self.read(consistency.add_to_query(Query::new(TABLES)).finish()).await?;
-        // A node of 0.6.0 sends only the encodings of a key.
-        for part in tables.items.iter_mut().flat_map(|table| &mut table.key) {
-            if part.column_type == ColumnType::Unknown {
-                part.column_type = part.r#type.column_type();
-            }
-        }
-        Ok(tables)
+        self.read(consistency.add_to_query(Query::new(TABLES)).finish()).await
     }
 
     /// Tells whether each of up to 1,000 rows, in up to 4 MiB, has the types of the table with this `prefix`,
-    /// and whether the node's application can read it. Writes nothing. Needs nodes of 0.7.0 or later.
+    /// and whether the node's application can read it. Writes nothing.
     pub async fn check_rows(
         &self,
         prefix: &str,

@@ -169,7 +169,7 @@ impl Snapshot {
             Source::Cluster { client, consistency, .. } => client.age_snapshot(*consistency).await,
         };
         let snapshot = snapshot.map_err(|error| match error.has_code(Code::NotFound) {
-            true => refuse("the table ages does not exist. Only hearthd has age lists, and needs 0.6.0 or later for this"),
+            true => refuse("the table ages does not exist. Only hearthd has age lists"),
             false => error.into(),
         })?;
         let mut ages = AgeRows::new();
