@@ -259,7 +259,9 @@ impl Call {
         revision: Option<u64>,
     ) -> Result<View, Error> {
         let consistency = if serializable { Consistency::Local } else { Consistency::Linearizable };
-        Ok(self.read(consistency, revision).await?.0)
+        let (view, _) = self.read(consistency, revision).await?;
+        self.store().await?.record_client_read();
+        Ok(view)
     }
 
     /// Writes `op` with the rights of the node instead of the client's.

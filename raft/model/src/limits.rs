@@ -28,3 +28,7 @@ pub const TRANSACTION_BYTES_MAX: usize = 4 << 20;
 pub const TRANSACTION_DELETED_KEYS_MAX: u64 = 100_000;
 /// Maximum size of the entries that one of its attempts reads.
 pub const TRANSACTION_READ_BYTES_MAX: usize = 64 << 20;
+/// Maximum number of rows in one step of whole-table work, while the cluster is idle.
+pub const BULK_PAGE_ROWS_MAX: usize = 1000;
+/// Size of the keys and values at which such a step ends.
+pub const BULK_PAGE_BYTES_MAX: usize = 1 << 20;

@@ -72,7 +72,7 @@ impl BootTime {
         ClockAnchor { clock_ms, wall_ms }
     }
 
-    fn as_ms(self) -> i64 {
+    pub(crate) fn as_ms(self) -> i64 {
         i64::try_from(self.0.as_millis()).unwrap_or(i64::MAX)
     }
 }

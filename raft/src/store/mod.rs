@@ -6,6 +6,7 @@
 //! | `api` | the public methods, one feature per file |
 //! | `leader_router` | sends requests to the leader |
 //! | `read_barrier` | linearizable reads |
+//! | `idle` | whether whole-table work may take large steps |
 //! | `replicas` | exchanges values and history with the other members |
 //! | `rpc_server` | handles requests from peers |
 //! | `sessions` | session renewal and expiry |
@@ -18,6 +19,7 @@
 pub(crate) mod api;
 pub(crate) mod errors;
 pub(crate) mod failover;
+pub(crate) mod idle;
 mod leader_router;
 pub(crate) mod leadership_transfer;
 pub(crate) mod maintenance;
@@ -59,6 +61,7 @@ use crate::membership::reconfiguration::MembershipManager;
 use crate::messages::member_change::{ChangeOutcome, ChangeRequest};
 use crate::messages::member_change_error::ChangeError;
 use crate::store::errors::OpenError;
+use crate::store::idle::IdleDetector;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::metrics::{RaftGauges, RepairMetrics};
 use crate::store::options::StoreOptions;
@@ -82,6 +85,7 @@ pub struct RaftStore {
     router: Arc<LeaderRouter>,
     membership: Arc<MembershipManager>,
     read_barrier: Arc<ReadBarrier>,
+    idle: Arc<IdleDetector>,
     renewals: RenewalBatcher,
     sessions: Arc<SessionManager>,
     clock: Arc<Clock>,

@@ -377,3 +377,25 @@ fn change_is_visible_when_it_completes() {
     });
     assert!(PAUSES.load(Ordering::Relaxed) > 0, "openraft's main loop was never paused");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_idle_only_without_requests_on_any_member() {
+    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
+    let ([n1, n2, n3], _) = three_voters(&disks).await;
+    let become_idle = || wait_until("the cluster is idle", async || n2.is_idle());
+    become_idle().await;
+    let is_busy_beside_reads = async || {
+        n3.record_client_read();
+        !n2.is_idle()
+    };
+    wait_until("another member's reads count", is_busy_beside_reads).await;
+    become_idle().await;
+    let is_busy_beside_writes = async || {
+        put(&n1, "key").await;
+        !n2.is_idle()
+    };
+    wait_until("writes count", is_busy_beside_writes).await;
+    for store in [n1, n2, n3] {
+        close(store).await;
+    }
+}

@@ -43,7 +43,9 @@ pub async fn read_view(
     revision: Option<u64>,
 ) -> Result<(View, HeaderMap), Problem> {
     let (view, age_max) = caller.read(consistency, revision).await?;
-    let mut headers = data_headers(caller.store().await?, revision.unwrap_or(view.revision()));
+    let store = caller.store().await?;
+    store.record_client_read();
+    let mut headers = data_headers(store, revision.unwrap_or(view.revision()));
     if let Some(age_max) = age_max {
         let ms = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);
         // Round up, because this is an upper bound.

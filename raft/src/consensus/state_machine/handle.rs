@@ -17,7 +17,7 @@
 use std::io;
 use std::mem::DropGuard;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -41,6 +41,7 @@ use hearthdb_storage::quarantine::Quarantine;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 
+use crate::clock::cluster_clock::BootTime;
 use crate::consensus::memory_pressure::MemoryPressure;
 use crate::consensus::state_machine::slot::{Absent, Slot, StateSummary};
 
@@ -76,6 +77,8 @@ struct Shared {
     applied_commands: AtomicU64,
     applied_bytes: AtomicU64,
     ordinary_writes: AtomicU64,
+    /// The [`BootTime`] of the last ordinary write, or of the last read by a client of this node.
+    last_request_ms: AtomicI64,
     data_bytes: AtomicU64,
     memory_bytes: AtomicU64,
     tombstone_bytes: AtomicU64,
@@ -262,7 +265,23 @@ impl StateHandle {
     }
 
     pub(super) fn set_ordinary_writes(&self, count: u64) {
-        self.0.ordinary_writes.store(count, Ordering::Relaxed);
+        if self.0.ordinary_writes.swap(count, Ordering::Relaxed) != count {
+            self.record_request();
+        }
+    }
+
+    pub(crate) fn record_request(&self) {
+        let now_ms = BootTime::now().as_ms();
+        // Most requests find it set, and need not write to the cache line.
+        if self.0.last_request_ms.load(Ordering::Relaxed) != now_ms {
+            self.0.last_request_ms.store(now_ms, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the time since the last ordinary write, or the last read by a client of this node.
+    pub(crate) fn time_since_request(&self) -> Duration {
+        let last_ms = self.0.last_request_ms.load(Ordering::Relaxed);
+        Duration::from_millis(BootTime::now().as_ms().abs_diff(last_ms))
     }
 
     /// Returns [`State::data_bytes`] as of the last applied entry.

@@ -13,6 +13,7 @@ use crate::consensus::proposer::{ProposalLimits, Proposer, ProposerParts};
 use crate::consensus::read_index::ReadIndex;
 use crate::membership::reconfiguration::MembershipManager;
 use crate::store::api::read::SCANS_MAX;
+use crate::store::idle::IdleDetector;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::options::StoreOptions;
 use crate::store::read_barrier::ReadBarrier;
@@ -74,6 +75,7 @@ impl RaftStore {
         );
         Self {
             read_barrier: Arc::new(ReadBarrier::new(Arc::clone(&router), state.clone())),
+            idle: Arc::new(IdleDetector::new(Arc::clone(&router), state.clone())),
             renewals: RenewalBatcher::new(
                 Arc::clone(&router),
                 Arc::clone(&sessions),

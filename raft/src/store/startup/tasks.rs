@@ -47,7 +47,7 @@ use crate::store::startup::metrics::Metrics;
 use crate::store::startup::replica::Replica;
 use crate::store::verification::metrics::VerifyMetrics;
 use crate::store::verification::quarantine::{QuarantineContext, enforce_quarantine};
-use crate::store::{RaftStore, replicas, rpc_server, verification};
+use crate::store::{RaftStore, idle, replicas, rpc_server, verification};
 use crate::transport::metrics::PeerMetrics;
 use crate::transport::socket::tcp::TcpListener;
 
@@ -126,6 +126,7 @@ impl RaftStore {
         self.spawn_storage_maintenance(context, collector);
         self.spawn_progress_monitors(context);
         self.spawn_timers(context);
+        self.spawn_restarting(context, "idle detector", Arc::clone(&self.idle), |idle| idle.run());
         let index_builder = IndexBuilder {
             router: Arc::clone(&self.router),
             state: self.state.clone(),
@@ -354,7 +355,9 @@ impl RaftStore {
         let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
         let repairs = self.repair_metrics.clone();
         let clock = Arc::clone(&self.clock);
+        let idle_detector = Arc::clone(&self.idle);
         self.admin_dispatcher.register_store_handler(Box::new(move |topic, request| {
+            let idle_detector = Arc::clone(&idle_detector);
             let report = repairs.report();
             let clock_offset_ms = clock.wall_offset_ms();
             let (detector, state, reads) = (Arc::clone(&detector), state.clone(), reads.clone());
@@ -363,6 +366,7 @@ impl RaftStore {
                 match &*topic {
                     replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
                     replicas::REPORT_TOPIC => replicas::encode_report(report),
+                    idle::TOPIC => Ok(idle_detector.respond()),
                     wall_time::TOPIC => wall_time::encode_offset(clock_offset_ms),
                     history_repair::TOPIC => history_repair::encode_damage(&state),
                     history_size::TOPIC => {

@@ -276,6 +276,7 @@ impl<'a> BatchExecutor<'a> {
 
     /// Reads a key at revision `min_revision` or later.
     async fn read(&self, key: &str, min_revision: u64) -> Result<BatchOpResult, Problem> {
+        self.caller.store().await?.record_client_read();
         let linearize = || async { Ok(self.caller.linearizable_view().await?.revision()) };
         let revision = self.read_revision.get_or_init(linearize).await.clone()?;
         let view = self.caller.view_at_least(revision.max(min_revision)).await?;
