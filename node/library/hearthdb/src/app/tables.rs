@@ -103,7 +103,7 @@ impl App {
     /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
     /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.
     ///
-    /// The node does not start if `T` lacks one of the fields, `V` does not match them, or a new index
+    /// The node does not start if `T` lacks one of the fields, `V` does not match them, or an index
     /// on a timestamp, a decimal or a float lacks its cast.
     pub fn index<T: Serialize + DeserializeOwned, K: Name, V: DeserializeOwned>(
         mut self,

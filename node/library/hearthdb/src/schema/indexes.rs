@@ -48,23 +48,6 @@ impl Builds {
         self.indexes.push(Build::new(index));
     }
 
-    /// Fails if an index must not be created.
-    pub(super) async fn check_casts(&mut self) -> Result<(), String> {
-        let mut interval = POLL_INTERVAL_MIN;
-        loop {
-            if let Some(store) = self.node.store.get() {
-                for index in &mut self.indexes {
-                    index.check_cast(store).await?;
-                }
-            }
-            if self.indexes.iter().all(|index| index.next_check != Check::Cast) {
-                return Ok(());
-            }
-            sleep(interval).await;
-            interval = (interval + interval / 8).min(POLL_INTERVAL_MAX);
-        }
-    }
-
     /// Builds the indexes, and leaves a task that keeps them declared.
     pub(super) async fn start(mut self) {
         if !self.indexes.is_empty() {
@@ -87,7 +70,10 @@ impl Builds {
                 let failure = self.indexes.iter().find_map(|index| index.failure.clone());
                 *self.node.hosted.indexes.failure.lock() = failure;
                 if let Ok(view) = store.unchecked_view()
-                    && self.indexes.iter().all(|index| index.lets_node_start(&view))
+                    && self
+                        .indexes
+                        .iter()
+                        .all(|index| is_ready(&view, &index.declaration.definition))
                 {
                     return;
                 }
@@ -106,14 +92,6 @@ impl Builds {
             sleep(POLL_INTERVAL_MAX).await;
         }
     }
-}
-
-/// The checks that precede the first declaration of an index, in their order.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Check {
-    Cast,
-    Rows,
-    Passed,
 }
 
 /// The reason why an index has not advanced.
@@ -142,7 +120,6 @@ impl From<Problem> for BuildError {
 /// The retry and logging state of one declared index.
 struct Build {
     declaration: Declaration,
-    next_check: Check,
     /// The time before which a failure is not retried.
     retry_at: Instant,
     retry_delay: Duration,
@@ -159,7 +136,6 @@ impl Build {
     fn new(declaration: Declaration) -> Self {
         Self {
             declaration,
-            next_check: Check::Cast,
             retry_at: Instant::now(),
             retry_delay: RETRY_DELAY_MIN,
             has_started: false,
@@ -176,33 +152,6 @@ impl Build {
     /// Returns `None` if the index does not exist, or is being dropped.
     fn status(&self, view: &State) -> Option<IndexStatus> {
         view.index_status(self.name()).filter(|status| status.state != IndexState::Dropping)
-    }
-
-    fn lets_node_start(&self, view: &State) -> bool {
-        self.next_check == Check::Passed && is_ready(view, &self.declaration.definition)
-    }
-
-    /// Fails if the index is new, and lacks a cast. For one in the local state, this needs no quorum.
-    async fn check_cast(&mut self, store: &RaftStore) -> Result<(), String> {
-        if self.next_check != Check::Cast {
-            return Ok(());
-        }
-        let mut exists = store.unchecked_view().is_ok_and(|view| self.status(&view).is_some());
-        if !exists {
-            // The local state of a node may be older than that of its cluster. An outage is logged
-            // elsewhere.
-            let Ok(view) = store.linearizable_view().await else { return Ok(()) };
-            exists = self.status(&view).is_some();
-        }
-        match &self.declaration.missing_cast {
-            Some(error) if exists => {
-                tracing::warn!("{error}. Until then, queries can return the wrong rows");
-            }
-            Some(error) => return Err(error.clone()),
-            None => {}
-        }
-        self.next_check = if exists { Check::Passed } else { Check::Rows };
-        Ok(())
     }
 
     /// Takes the next step towards a ready index, and logs the progress.
@@ -222,7 +171,6 @@ impl Build {
         };
         let violations = match result {
             Ok(()) => {
-                self.next_check = Check::Passed;
                 self.failure = None;
                 Violations::default()
             }
@@ -254,6 +202,11 @@ impl Build {
         store: &RaftStore,
         failure: Option<String>,
     ) -> Result<(), BuildError> {
+        // The local state of a node may be older than that of its cluster.
+        let exists = store.linearizable_view().await.map(|view| self.status(&view).is_some());
+        if exists.map_err(Problem::from)? && failure.is_none() {
+            return Ok(());
+        }
         let violations = rows.violating_rows(&self.declaration).await?;
         if violations.rows > 0 {
             return Err(BuildError::Failure(describe(&violations), violations));

@@ -104,8 +104,7 @@ impl Schema {
     }
 
     /// Registers the new indexes with `node` at once. The result waits until they are ready and the new
-    /// backfills have made a pass, and leaves tasks that keep both in force. It fails if the release is
-    /// stale, or an index must not be created.
+    /// backfills have made a pass, and leaves tasks that keep both in force. It fails if the release is stale.
     pub(crate) fn start(
         &mut self,
         node: &Arc<NodeState>,
@@ -174,10 +173,6 @@ impl Schema {
             let searches = Vec::from_iter(searches.iter().map(|search| (search.start)(&node)));
             if node.store.is_compute_only {
                 return Ok(());
-            }
-            // A program that must be corrected should change nothing.
-            for builds in &mut groups {
-                builds.check_casts().await.map_err(refusal)?;
             }
             let mut backfills = backfills.into_iter();
             for builds in groups {

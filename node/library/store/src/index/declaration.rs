@@ -16,8 +16,6 @@ use crate::{Code, Error, Index, Result};
 pub struct Declaration {
     /// Its table, fields and uniqueness.
     pub definition: IndexDefinition,
-    /// Describes a timestamp or decimal without its cast. Release 0.5.0 has created such indexes.
-    pub missing_cast: Option<String>,
     /// The fields that a node must fill in, if there may be any.
     pub defaults: Option<Defaults>,
     /// For each name in the path of each field, whether a row may omit it.
@@ -43,7 +41,6 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
         let definition = self.definition()?;
         let parts = value_parts::<V>(self.fields.len());
         let parts = parts.map_err(|reason| format!("index {definition}: {reason}"))?;
-        let mut missing_cast = None;
         let mut may_omit = Vec::new();
         let mut coverage = Coverage::Unknown;
         for (position, (field, part)) in definition.fields().zip(parts).enumerate() {
@@ -61,9 +58,10 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
                 let reason = "can be None. Use an Option for it in the type of the index";
                 return Err(describe(reason.to_owned()));
             }
-            let cast_advice =
-                [&stored, &part].into_iter().find_map(|it| needs_cast(field, &it.kind));
-            missing_cast = missing_cast.or(cast_advice.map(describe));
+            if let Some(reason) = needs_cast(field, &stored.kind).or(needs_cast(field, &part.kind))
+            {
+                return Err(describe(reason));
+            }
 
             // The probe misses an `Option` within an opaque type, or behind `deserialize_with`.
             let is_declared_optional = part.is_optional() && !stored.is_optional();
@@ -78,14 +76,7 @@ impl<T: Serialize + DeserializeOwned, K, V: DeserializeOwned> Index<T, K, V> {
         }
         let paths = Vec::from_iter(definition.fields().map(|field| field.path));
         let defaults = Defaults::of::<T>(&paths, &[]);
-        Ok(Declaration {
-            defaults,
-            definition,
-            missing_cast,
-            may_omit,
-            coverage,
-            round_trip: round_trip::<T>,
-        })
+        Ok(Declaration { defaults, definition, may_omit, coverage, round_trip: round_trip::<T> })
     }
 }
 

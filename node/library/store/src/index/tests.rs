@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::declaration::Declaration;
 use crate::{Id, Index, Table};
 
 #[derive(Serialize, Deserialize)]
@@ -68,7 +67,6 @@ const USERS: Table<User> = Table::new("users/");
 
 fn check<V: DeserializeOwned>(fields: &'static [&'static str]) -> String {
     match USERS.index::<V>(fields).declaration() {
-        Ok(Declaration { missing_cast: Some(mistake), .. }) => format!("if new: {mistake}"),
         Ok(index) if index.missing_entries(1, 0) == 0 => "partial".to_owned(),
         Ok(_) => "accepted".to_owned(),
         Err(reason) => reason,
@@ -114,16 +112,16 @@ fn timestamps_decimals_and_floats_need_their_casts() {
     #[derive(Deserialize)]
     struct Money(#[expect(dead_code, reason = "only probed")] Decimal);
     for (result, start, end) in [
-        (check::<Time>(&["joined"]), "if new", r#"Write "joined::time""#),
-        (check::<String>(&["joined"]), "if new", r#"Write "joined::time""#),
-        (check::<NaiveDateTime>(&["local"]), "if new", r#"Write "local::time""#),
-        (check::<Value>(&["seen"]), "if new", r#"Write "seen::time""#),
-        (check::<OffsetDateTime>(&["array"]), "if new", r#"Write "array::time""#),
-        (check::<Meeting>(&["zoned"]), "if new", r#"Write "zoned::time""#),
-        (check::<jiff::Timestamp>(&["flat.at"]), "if new", r#"Write "flat.at::time""#),
-        (check::<Decimal>(&["balance"]), "if new", r#"Write "balance::number""#),
-        (check::<(Time, Decimal)>(&["joined::time", "extra"]), "if new", r#""extra::number""#),
-        (check::<(Time, Money)>(&["joined::time", "extra"]), "if new", r#""extra::number""#),
+        (check::<Time>(&["joined"]), "index", r#"Write "joined::time""#),
+        (check::<String>(&["joined"]), "index", r#"Write "joined::time""#),
+        (check::<NaiveDateTime>(&["local"]), "index", r#"Write "local::time""#),
+        (check::<Value>(&["seen"]), "index", r#"Write "seen::time""#),
+        (check::<OffsetDateTime>(&["array"]), "index", r#"Write "array::time""#),
+        (check::<Meeting>(&["zoned"]), "index", r#"Write "zoned::time""#),
+        (check::<jiff::Timestamp>(&["flat.at"]), "index", r#"Write "flat.at::time""#),
+        (check::<Decimal>(&["balance"]), "index", r#"Write "balance::number""#),
+        (check::<(Time, Decimal)>(&["joined::time", "extra"]), "index", r#""extra::number""#),
+        (check::<(Time, Money)>(&["joined::time", "extra"]), "index", r#""extra::number""#),
         (check::<f64>(&["score"]), "index", r#"Write "score::number""#),
         (check::<f32>(&["extra"]), "index", r#"Write "extra::number""#),
         (check::<(Time, NaiveDateTime)>(&["joined::time", "local::time"]), "index", "index"),

@@ -5,7 +5,6 @@ use std::ops::{Bound, RangeBounds};
 use chrono::{DateTime, FixedOffset, Utc};
 use hearth::testing::Cluster;
 use hearth::{App, Code, Index, NodeErrorKind, Result, Store, Table};
-use hearthdb_testkit::http::encode;
 use hearthdb_testkit::seed;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -14,9 +13,8 @@ use rust_decimal::Decimal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::deployment::two_versions;
 use crate::backends::{assert_fails, remote};
-use crate::{api, empty_app, logs, start};
+use crate::{empty_app, start};
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -168,20 +166,9 @@ async fn every_query_equals_a_scan() -> Result<()> {
 }
 
 #[tokio::test]
-async fn only_a_new_index_must_have_its_cast() {
+async fn an_index_must_have_its_cast() {
     const AS_TEXT: Index<Payment, u64, DateTime<Utc>> = Table::new("as-text/").index(&["paidAt"]);
     let error = Cluster::start(1, || app().index(AS_TEXT)).await.unwrap_err();
     assert_eq!(error.kind(), NodeErrorKind::Application);
     assert!(format!("{error:#}").contains(r#"Write "paidAt::time""#), "{error:#}");
-
-    logs::collect();
-    let (versions, release) = two_versions(|| empty_app().index(AS_TEXT));
-    let mut cluster = start(1, versions, &[]).await;
-    let create = format!("PUT /v1/indexes/{}", encode(&AS_TEXT.to_string()));
-    api(&cluster, 0).request_ok(&create, "").await.unwrap();
-    release();
-    cluster.restart(0).await.unwrap();
-    assert_eq!(cluster.store(0).list(AS_TEXT).count().await.unwrap(), 0);
-    let lines = logs::lines_with("as-text/:by:paidAt");
-    assert!(lines.iter().any(|line| line.contains("can return the wrong rows")), "{lines:?}");
 }
