@@ -281,12 +281,6 @@ impl Put {
         Self { expiry, ..self }
     }
 
-    /// Writes only if the key does not exist.
-    #[deprecated(note = "use `Store::insert`, which fails with `Code::Duplicate`")]
-    pub fn if_absent(self) -> Self {
-        Self { only_if: sole_condition(self.only_if, Condition::Absent), ..self }
-    }
-
     /// Writes only if the key exists.
     pub fn if_exists(self) -> Self {
         Self { only_if: sole_condition(self.only_if, Condition::Exists), ..self }

@@ -35,9 +35,6 @@ async fn single_keys(store: Store) -> Result<()> {
     assert_eq!((&*entry.name, &*entry.value), ("../a b?%2F", "one"));
     assert_eq!((entry.revision, entry.expires_in), (revision, None));
     assert_eq!(store.get(key).local().await?, Some(entry));
-    #[allow(deprecated, reason = "it must still work")]
-    let if_absent = store.put(key, "x").if_absent();
-    assert_fails(if_absent.await, Code::PreconditionFailed, "already exists");
     for stale in [0, revision + 1] {
         assert!(store.put(key, "x").if_revision(stale).await.unwrap_err().is_conflict());
         assert!(store.delete(key).if_revision(stale).await.unwrap_err().is_conflict());
