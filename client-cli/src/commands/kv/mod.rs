@@ -27,10 +27,8 @@ pub enum Kv {
     /// Print the value of a key, or write it to a file
     Get(get::Get),
     /// Set a key to a value
-    #[command(alias = "set")]
     Put(put::Put),
     /// Delete a key, or all keys with a prefix
-    #[command(alias = "del")]
     Delete(delete::Delete),
     /// List or count keys by prefix or range
     List(list::List),

@@ -72,7 +72,7 @@ pub struct Revert {
     exact: bool,
     /// The last good state: a revision, 14:02 or '2030-01-31 14:02:30' in local time, an RFC 3339
     /// time, or '10m ago'
-    #[arg(long, value_name = "TIME|REVISION", requires = "prefixes", alias = "since")]
+    #[arg(long, value_name = "TIME|REVISION", requires = "prefixes")]
     to: Option<Moment>,
     /// The end of the mistake. Later transactions are kept. A time must be over a second after the
     /// last bad write [default: now]
