@@ -227,7 +227,7 @@ async fn print_summary(
 ) -> Result<bool, Failure> {
     let mut counts = BTreeMap::<_, ChangeCount>::new();
     loop {
-        let page = client.kv_change_summary(&keys).await.map_err(explain_old_node)?;
+        let page = client.kv_change_summary(&keys).await?;
         for more in page.items {
             let Some(count) = counts.get_mut(&(more.minute.clone(), more.table.clone())) else {
                 counts.insert((more.minute.clone(), more.table.clone()), more);
@@ -261,15 +261,6 @@ async fn print_summary(
         output.table(header, counts.values().map(row).collect())?;
     }
     Ok(counts.is_empty())
-}
-
-fn explain_old_node(error: Error) -> Failure {
-    if !error.has_code(Code::NotFound) {
-        return error.into();
-    }
-    let message = "the node is too old to list transactions. Use a node of 0.6.0 or later, or the \
-        `hearth` of the node's release";
-    Failure::Failed(message.to_owned())
 }
 
 /// The transactions in several ranges, by revision. A transaction may come in several parts.
@@ -310,7 +301,7 @@ impl ChangeStream {
                 && let Some(keys) = range.next.take()
             {
                 let keys = ListOptions { revision: self.until, ..keys };
-                let page = client.kv_changes(&keys).await.map_err(explain_old_node)?;
+                let page = client.kv_changes(&keys).await?;
                 self.until = Some(page.revision);
                 range.parts = page.items.into();
                 range.next = page.next.map(|next| ListOptions { after: Some(next), ..keys });

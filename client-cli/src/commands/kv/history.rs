@@ -1,7 +1,6 @@
 //! `hearth kv history`
 
 use hearth_client::client::Client;
-use hearth_client::error::Code;
 use hearth_client::history::KeyChange;
 use hearth_client::list::PAGE_KEYS_MAX;
 
@@ -34,14 +33,7 @@ impl History {
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let is_complete = self.limit.is_none() && !output.is_terminal();
         let limit = if is_complete { Some(PAGE_KEYS_MAX) } else { self.limit };
-        let mut history = match client.kv_history(&self.key, limit, self.before).await {
-            Err(error) if error.has_code(Code::NotFound) => {
-                let message = "the node is too old to list a key's history. Upgrade it, or use \
-                    `hearth kv watch KEY --exact --after REVISION`";
-                return Err(Failure::Failed(message.to_owned()));
-            }
-            result => result?,
-        };
+        let mut history = client.kv_history(&self.key, limit, self.before).await?;
         while is_complete && history.next.is_some() {
             let page = client.kv_history(&self.key, limit, history.next).await?;
             history.items.extend(page.items);

@@ -141,19 +141,17 @@ async fn history_and_prefix_deletes_match_transcript() {
     let changes = r#"{"revision":9,"oldest_revision":2,"next":5,"items":[
         {"revision":7,"event":"delete"},{"revision":5,"event":"put","version":2,"bytes":3}]}"#;
     let earlier = r#"{"revision":9,"oldest_revision":2,"items":[{"revision":3,"event":"put"}]}"#;
-    let old_node = || rejection(404, "not_found");
     let cases = [
         ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(1)]),
         ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(0)]),
         ("kv delete --prefix a/ --yes", vec![range(false)]),
-        ("kv delete --prefix a/ --yes", vec![old_node(), deleted_prefix(2)]),
+        ("kv delete --prefix a/ --yes", vec![rejection(404, "not_found"), deleted_prefix(2)]),
         ("kv delete --prefix a/ --yes --no-undo -o json", vec![deleted_prefix(2)]),
         // Tests have no terminal.
         ("kv delete --prefix a/", vec![range(true), page(&[], json!({"count": 1500}))]),
         ("kv history k --limit 2 --before 8", vec![json(changes)]),
         ("kv history k", vec![json(r#"{"revision":9,"oldest_revision":2,"items":[]}"#)]),
         ("kv history k -o json", vec![json(changes), json(earlier)]),
-        ("kv history k", vec![old_node()]),
         ("kv list a --at 2020-01-31T14:02:00+01:00", vec![last_page(&[]), last_page(&["a"])]),
         ("kv export a --at 2020-01-31T14:02:00Z", vec![last_page(&[]), last_page(&["a"])]),
         (
