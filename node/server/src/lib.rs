@@ -1,7 +1,8 @@
 //! The layers of a node beneath its APIs. Each uses only those below it:
 //!
 //! 1. [`connections`] has listeners and connections.
-//! 2. [`transactions`] has the `Store` of an application, and the queue for busy keys.
+//! 2. [`transactions`] has the `Store` of an application, and the queue for busy keys. Beside it,
+//!    [`table_follower`] reads whole tables for backfills and search.
 //! 3. [`request`] has authentication, admission control, reads and writes.
 //! 4. [`status`] has the status of jobs, backups and table scans.
 //! 5. [`security`] has credentials.
@@ -26,4 +27,5 @@ pub mod request;
 pub mod runtime;
 pub mod security;
 pub mod status;
+pub mod table_follower;
 pub mod transactions;

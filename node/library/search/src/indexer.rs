@@ -9,11 +9,8 @@
 //!
 //! After any failure, it deletes the file and starts again.
 
-use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow, bail, ensure};
@@ -22,10 +19,12 @@ use hearthdb_io::fs;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::health::setup_check;
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_state::command::key::{Key, KeyRange};
-use hearthdb_state::state::event::{Change, Event, EventId};
-use hearthdb_state::state::record::PinnedRecord;
-use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
+use hearthdb_server::table_follower::{
+    Row, RowBatch, TablePass, TableWatch, batches, changed_rows, wait_for_store,
+};
+use hearthdb_state::command::key::Key;
+use hearthdb_state::state::event::{Event, EventId};
+use hearthdb_state::watch::watcher::WatchOutcome;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -38,10 +37,6 @@ use crate::readers::Readers;
 
 /// The subdirectory of the data directory that has one directory for each index.
 const DIRECTORY: &str = "search";
-/// Maximum number of rows in a page of the scan, and of events in a batch.
-const BATCH_ROWS_MAX: usize = 1000;
-/// Size of the values at which a read ends.
-const READ_BYTES: usize = 1 << 20;
 /// Without saving its revision, the file of an idle table would fall behind the compaction.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
@@ -50,9 +45,6 @@ const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Bounds of the pause after a failure, which doubles.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(300);
-
-/// A key, and its record unless it was deleted.
-type Row = (Key, Option<PinnedRecord>);
 
 pub(crate) struct Indexer {
     pub(crate) definition: Definition,
@@ -109,11 +101,7 @@ fn directory_name(index_name: &str) -> String {
 
 impl Indexer {
     async fn run(self: Arc<Self>, node: Arc<NodeState>) {
-        let raft: &RaftStore = loop {
-            if let Ok(store) = node.store().await {
-                break store;
-            }
-        };
+        let raft = wait_for_store(&node).await;
         let parent = raft.data_dir().join(DIRECTORY);
         let directory = parent.join(directory_name(&self.definition.to_string()));
         let background = async {
@@ -219,7 +207,7 @@ struct OpenIndex<'a> {
     raft: &'a RaftStore,
     directory: PathBuf,
     writer: Arc<Mutex<Writer>>,
-    watcher: Watcher,
+    watch: TableWatch,
     /// The revision of the last page of the scan. Until the watch reaches it, the file mixes revisions.
     scanned_revision: u64,
     /// The revision that the watch must reach before the index is ready.
@@ -242,18 +230,13 @@ impl<'a> OpenIndex<'a> {
         indexer.progress.send_modify(|progress| progress.state = SearchIndexState::Building);
         let definition = &indexer.definition;
         let cluster_id = raft.identity().cluster_id;
-        let watch_after = async |revision| {
-            let range = KeyRange::prefix(&definition.table);
-            let mut watcher = raft.watch_local(range, Some(revision)).await?;
-            watcher.outlive_outages();
-            anyhow::Ok(watcher)
-        };
-        let new = |writer, watcher| Self {
+        let watch_after = |revision| TableWatch::open(raft, &definition.table, Some(revision));
+        let new = |writer, watch| Self {
             indexer,
             raft,
             directory: directory.to_owned(),
             writer: Arc::new(Mutex::new(writer)),
-            watcher,
+            watch,
             scanned_revision: 0,
             ready_revision,
         };
@@ -282,29 +265,20 @@ impl<'a> OpenIndex<'a> {
         Ok(index)
     }
 
-    /// Writes the rows that existed when the watch began. It keeps no view, which would keep old rows in
-    /// memory.
+    /// Writes the rows that the table has now.
     async fn scan(&mut self) -> anyhow::Result<()> {
-        let mut rest = self.watcher.range().clone();
-        let watched_revision = self.ready_revision;
-        loop {
+        let mut pass = TablePass::begin(self.raft, &self.indexer.definition.table)?;
+        while let Some(rows) = pass.next_page(self.raft)? {
             ensure!(
                 !self.raft.is_disk_low(),
                 "less than storage.disk_free_min is free, which the store needs. Add disk space"
             );
-            let (view, _) = self.raft.local_view()?;
-            self.scanned_revision = view.revision();
-            self.ready_revision = view.revision();
-            let records = view.client_keys(&rest);
-            let records = records.filter(|record| record.created_revision() <= watched_revision);
-            let rows = records.map(|record| (record.key().into(), Some(view.pin_record(record))));
-            let rows: Vec<Row> = rows.take(BATCH_ROWS_MAX).collect();
-            drop(view);
-            let Some((last, _)) = rows.last() else { return Ok(()) };
-            rest = rest.after(last);
+            self.scanned_revision = pass.revision;
+            self.ready_revision = pass.revision;
             self.write(rows).await?;
             self.commit(0).await?;
         }
+        Ok(())
     }
 
     /// Applies the changes of the table until that fails, or the node stops.
@@ -332,21 +306,11 @@ impl<'a> OpenIndex<'a> {
         // Whether the writer has a part of a revision.
         let mut is_partial = false;
         loop {
-            let mut events = VecDeque::new();
-            let watcher = &mut self.watcher;
-            let next = poll_fn(|cx| match watcher.poll_events(cx, BATCH_ROWS_MAX, &mut events) {
-                Poll::Pending
-                    if revision < wanted_revision
-                        && wanted_revision <= watcher.position().last_complete_revision() =>
-                {
-                    Poll::Ready(WatchOutcome::Events)
-                }
-                poll => poll,
-            });
-            let outcome = tokio::select! {
+            let until = (revision < wanted_revision).then_some(wanted_revision);
+            let (mut events, outcome) = tokio::select! {
                 biased;
                 reason = readers.damage.wait() => bail!("its file is damaged: {reason}"),
-                outcome = next => outcome,
+                next = self.watch.next(until) => next,
                 () = self.indexer.catch_up.notified() => {
                     wanted_revision = wanted_revision.max(self.raft.watched_revision());
                     continue;
@@ -362,7 +326,7 @@ impl<'a> OpenIndex<'a> {
                 is_partial = false;
             }
             is_partial |= !partial.is_empty();
-            revision = self.watcher.position().last_complete_revision();
+            revision = self.watch.revision();
             let is_last = outcome != WatchOutcome::Events;
             let is_due = is_last || saved_at.is_none_or(|at| at.elapsed() >= SAVE_INTERVAL);
             if revision >= self.ready_revision {
@@ -387,18 +351,7 @@ impl<'a> OpenIndex<'a> {
     }
 
     async fn write(&self, rows: Vec<Row>) -> anyhow::Result<()> {
-        let mut rows = rows.into_iter().peekable();
-        while rows.peek().is_some() {
-            let mut keys = Vec::new();
-            let mut records = Vec::new();
-            let mut bytes = 0;
-            while bytes < READ_BYTES
-                && let Some((key, record)) = rows.next()
-            {
-                keys.push((key, record.is_some()));
-                bytes += record.as_ref().map_or(0, |record| record.value_bytes());
-                records.extend(record);
-            }
+        for RowBatch { keys, records } in batches(rows) {
             let mut values = self.raft.read_values(&records, true).await?.into_iter();
             let with_value =
                 |(key, exists): (Key, bool)| (key, exists.then(|| values.next()).flatten());
@@ -422,14 +375,6 @@ impl<'a> OpenIndex<'a> {
         self.indexer.progress.send_modify(|progress| progress.size = size);
         Ok(())
     }
-}
-
-fn changed_rows(events: VecDeque<Event>) -> Vec<Row> {
-    let row = |event: Event| match event.change {
-        Change::Put(record) => (event.key, Some(record)),
-        _ => (event.key, None),
-    };
-    events.into_iter().filter(|event| !event.key.is_internal()).map(row).collect()
 }
 
 async fn blocking<T: Send + 'static>(

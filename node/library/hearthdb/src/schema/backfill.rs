@@ -11,22 +11,21 @@
 //! are older than its [`Checkpoint`].
 
 use std::any::TypeId;
-use std::collections::{BTreeMap, VecDeque};
-use std::future::poll_fn;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use anyhow::ensure;
 use hearthdb_api::tables::TableScanState;
+use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::table_scans::DEFAULTS_PREFIX;
-use hearthdb_state::command::key::{Key, KeyRange};
-use hearthdb_state::state::event::{Change, EventId};
+use hearthdb_server::table_follower::{Row, TableWatch, changed_rows, wait_for_store};
+use hearthdb_state::command::key::Key;
 use hearthdb_state::state::record::PinnedRecord;
-use hearthdb_state::watch::watcher::{WatchOutcome, Watcher};
+use hearthdb_state::watch::watcher::WatchOutcome;
 use hearthdb_store::queue::layout::is_valid_name;
 use hearthdb_store::schema::{Backfill, Defaults, FillOutcome, PAGE_ROWS_MAX, TableDeclaration};
 use tokio::sync::oneshot;
@@ -36,9 +35,7 @@ use crate::schema::batch::{BatchWriter, OUTAGE_DELAY};
 use crate::schema::checkpoint::Checkpoint;
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::history::Unit;
-use crate::schema::scan::{
-    self, PAGE_ROWS, Pass, Report, Row, current_rows, describe_undecodable, test_rows,
-};
+use crate::schema::scan::{Report, current_rows, describe_undecodable, test_rows};
 
 /// Time for which writes are collected, so that the task does not wake up for each.
 const COLLECT_TIME: Duration = Duration::from_millis(50);
@@ -179,7 +176,7 @@ impl BackfillTask {
 
     async fn make_passes(&mut self) {
         let node = Arc::clone(&self.node);
-        let raft = scan::wait_for_store(&node).await;
+        let raft = wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
         while !node.is_stopping() {
             let Err(error) = self.watch_and_scan(raft).await else { continue };
@@ -217,7 +214,7 @@ impl BackfillTask {
                 break;
             }
             if retry_at <= Instant::now() {
-                if self.unsaved_rows >= PAGE_ROWS {
+                if self.unsaved_rows >= BULK_PAGE_ROWS_MAX {
                     self.save_checkpoint(raft, &mut writes).await?;
                 }
                 let failed = Vec::from_iter(self.report.failures.keys().cloned());
@@ -241,13 +238,14 @@ impl BackfillTask {
         let changed_before = self.report.status.rows_changed;
         // These count until the pass has seen their rows again, or else a release could start meanwhile.
         let old_failures = self.report.forgotten_failures;
-        let mut pass = Pass::begin(raft, &mut self.report.status)?;
+        let mut pass = self.report.begin_pass(raft)?;
         if let Some(checkpoint) = &self.checkpoint {
             pass.known_revision = checkpoint.load().await?;
         }
         self.report.publish();
         let mut unchanged = 0;
-        while let Some(page) = pass.next_page(raft, &mut self.report.status)? {
+        while let Some(page) = pass.next_page(raft)? {
+            self.report.count_page(&pass, &page);
             self.unsaved_rows += page.len();
             unchanged += self.fill_matching(raft, page).await?;
             // The watch also sees the writes of the pass. It would otherwise fall out of the history.
@@ -368,7 +366,7 @@ impl BackfillTask {
 
 /// The rows of a table that have been written since they were last taken.
 struct WrittenRows {
-    watcher: Watcher,
+    watch: TableWatch,
     rows: BTreeMap<Key, Option<PinnedRecord>>,
     /// Whether the last call of [`WrittenRows::take`] has left some.
     is_behind: bool,
@@ -376,9 +374,8 @@ struct WrittenRows {
 
 impl WrittenRows {
     async fn watch(raft: &RaftStore, prefix: &str) -> anyhow::Result<Self> {
-        let mut watcher = raft.watch_local(KeyRange::prefix(prefix), None).await?;
-        watcher.outlive_outages();
-        Ok(Self { watcher, rows: BTreeMap::new(), is_behind: false })
+        let watch = TableWatch::open(raft, prefix, None).await?;
+        Ok(Self { watch, rows: BTreeMap::new(), is_behind: false })
     }
 
     /// Waits for a write, and then briefly for more. It may be cancelled.
@@ -392,31 +389,19 @@ impl WrittenRows {
 
     /// Returns about two pages at most, so that it keeps up with a pass.
     async fn take(&mut self, raft: &RaftStore) -> anyhow::Result<Vec<Row>> {
-        let end = EventId::end_of(raft.watched_revision());
-        while self.watcher.position() < end && self.rows.len() < 2 * PAGE_ROWS {
+        let end = raft.watched_revision();
+        while self.watch.revision() < end && self.rows.len() < 2 * BULK_PAGE_ROWS_MAX {
             self.read_events(Some(end)).await?;
         }
-        self.is_behind = self.watcher.position() < end;
+        self.is_behind = self.watch.revision() < end;
         Ok(std::mem::take(&mut self.rows).into_iter().collect())
     }
 
-    /// Waits for some events, or until the watcher has reached `end`.
-    async fn read_events(&mut self, end: Option<EventId>) -> anyhow::Result<()> {
-        let mut events = VecDeque::new();
-        let watcher = &mut self.watcher;
-        let outcome =
-            poll_fn(|context| match watcher.poll_events(context, PAGE_ROWS, &mut events) {
-                Poll::Pending if end.is_some_and(|end| end <= watcher.position()) => {
-                    Poll::Ready(WatchOutcome::Events)
-                }
-                poll => poll,
-            });
-        let outcome = outcome.await;
+    /// Waits for some events, or until the watch has reached the revision `end`.
+    async fn read_events(&mut self, end: Option<u64>) -> anyhow::Result<()> {
+        let (events, outcome) = self.watch.next(end).await;
         ensure!(outcome == WatchOutcome::Events, "its watch has ended ({outcome:?})");
-        self.rows.extend(events.into_iter().map(|event| match event.change {
-            Change::Put(record) => (event.key, Some(record)),
-            Change::Deleted | Change::Expired => (event.key, None),
-        }));
+        self.rows.extend(changed_rows(events));
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::status::application_health::STALE_REASON;
 use hearthdb_server::status::table_scans::query_unreachable_members;
+use hearthdb_server::table_follower::wait_for_store;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_store::{Code, Error, Result, Store, Transaction};
 use parking_lot::Mutex;
@@ -29,7 +30,7 @@ use crate::context::Context;
 use crate::error::{NodeError, NodeErrorKind};
 use crate::schema::history::{self, BUILDS, Build, History, Identity, Unit};
 use crate::schema::release::{EXECUTABLE_HASH, RELEASES, ReleaseRecord, add_release, with_remedy};
-use crate::schema::{Schema, fingerprint, scan};
+use crate::schema::{Schema, fingerprint};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -121,7 +122,7 @@ impl ReleaseGuard {
 
     async fn request_admission(self, identity: Identity, has_tables: bool) {
         let Some(node) = self.node.upgrade() else { return };
-        let raft = scan::wait_for_store(&node).await;
+        let raft = wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
         let is_admitted = loop {
             match self.try_admission(raft, has_tables).await {
@@ -197,7 +198,7 @@ impl ReleaseGuard {
     }
 
     async fn wait_until_restart_is_cut_off(&self, node: &NodeState) {
-        let raft = scan::wait_for_store(node).await;
+        let raft = wait_for_store(node).await;
         sleep_until(*self.contact_deadline.get_or_init(|| Instant::now() + CONTACT_TIME)).await;
         while !(self.is_restart(raft).await && raft.leader_contact_error().await.is_some()) {
             sleep(POLL_INTERVAL).await;

@@ -9,11 +9,12 @@ use std::time::Duration;
 use hearthdb_api::tables::TableScan;
 use hearthdb_raft::{RaftStore, ReadError};
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::table_follower::wait_for_store;
 use hearthdb_store::backend::Declaration;
 use hearthdb_store::schema::TableDeclaration;
 use tokio::time::{Instant, sleep};
 
-use crate::schema::scan::{self, LOGGED_ROWS_MAX, Pass, Report, describe_undecodable, test_rows};
+use crate::schema::scan::{LOGGED_ROWS_MAX, Report, describe_undecodable, test_rows};
 
 /// The delay before the next attempt doubles, because that reads whole tables.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
@@ -24,7 +25,7 @@ pub(super) async fn wait_until_passed(
     tables: &[TableDeclaration],
     indexes: &[Declaration],
 ) {
-    let check = RowCheck { node, raft: scan::wait_for_store(node).await, tables, indexes };
+    let check = RowCheck { node, raft: wait_for_store(node).await, tables, indexes };
     let mut retry_delay = RETRY_DELAY_MIN;
     loop {
         let started = Instant::now();
@@ -91,9 +92,10 @@ impl RowCheck<'_> {
         let indexes = Vec::from_iter(indexes);
         let test = |key: &str, json: &[u8]| check_row(&tables, &indexes, key, json);
         let mut report = Report::new(self.node, prefix, None);
-        let mut pass = Pass::begin(self.raft, &mut report.status)?;
+        let mut pass = report.begin_pass(self.raft)?;
         let is_repeated = self.node.hosted.table_scans.failure().is_some();
-        while let Some(page) = pass.next_page(self.raft, &mut report.status)? {
+        while let Some(page) = pass.next_page(self.raft)? {
+            report.count_page(&pass, &page);
             // The status keeps the failed rows of the previous attempt, until this one has a result.
             if !is_repeated {
                 report.publish();

@@ -1,7 +1,4 @@
-//! Tests rows in this node's copy of the store.
-//!
-//! Each page is read from the current state, and not from one revision. A scan therefore keeps no
-//! history alive, and skips the work that another node has done meanwhile.
+//! Tests the rows of a [followed](hearthdb_server::table_follower) table, and reports the results.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -12,79 +9,17 @@ use std::sync::Arc;
 use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
 use hearthdb_raft::{RaftStore, ReadError};
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_state::command::key::{Key, KeyRange};
+use hearthdb_server::table_follower::{Row, RowBatch, TablePass, batches};
+use hearthdb_state::command::key::Key;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_store::{Code, Error};
 
-/// Maximum number of keys in a page.
-pub(super) const PAGE_ROWS: usize = 1000;
-/// Size of the values at which a read ends.
-const READ_BYTES: usize = 1 << 20;
 /// Maximum numbers of failed rows that are remembered, logged, and listed in the status.
 const REMEMBERED_ROWS_MAX: usize = 1000;
 pub(super) const LOGGED_ROWS_MAX: usize = 100;
 const LISTED_ROWS_MAX: usize = 10;
 /// Maximum length of a reason, and of a key in the status.
 const TEXT_CHARS_MAX: usize = 512;
-
-/// A key, and its record unless it was deleted.
-pub(super) type Row = (Key, Option<PinnedRecord>);
-
-/// Waits until the store of a member is open, however long its cluster takes to form.
-pub(super) async fn wait_for_store(node: &NodeState) -> &RaftStore {
-    loop {
-        if let Ok(store) = node.store().await {
-            return store;
-        }
-    }
-}
-
-/// A pass over the rows that a table had when it began. With later ones, it might never end.
-pub(super) struct Pass {
-    rest: KeyRange,
-    revision: u64,
-    /// The rows that have not been written after this revision are skipped.
-    pub(super) known_revision: u64,
-    is_done: bool,
-}
-
-impl Pass {
-    pub(super) fn begin(raft: &RaftStore, status: &mut TableScan) -> Result<Self, ReadError> {
-        let (view, _) = raft.local_view()?;
-        let rest = KeyRange::prefix(&status.table);
-        status.state = TableScanState::Scanning;
-        status.rows_done = 0;
-        status.rows_remaining = view.count_client_keys(&rest);
-        Ok(Self { rest, revision: view.revision(), known_revision: 0, is_done: false })
-    }
-
-    /// Returns the next rows, and counts them in `status`. Returns `None` after the last.
-    pub(super) fn next_page(
-        &mut self,
-        raft: &RaftStore,
-        status: &mut TableScan,
-    ) -> Result<Option<Vec<Row>>, ReadError> {
-        if self.is_done {
-            status.rows_remaining = 0;
-            return Ok(None);
-        }
-        let (view, _) = raft.local_view()?;
-        let rows = view.client_keys(&self.rest);
-        let rows = rows.filter(|record| record.created_revision() <= self.revision);
-        let rows = Vec::from_iter(rows.take(PAGE_ROWS));
-        let last = rows.last().filter(|_| rows.len() == PAGE_ROWS).map(|it| Key::from(it.key()));
-        status.rows_remaining = status.rows_remaining.saturating_sub(rows.len() as u64);
-        let rows = rows.into_iter().filter(|record| record.revision > self.known_revision);
-        let rows = rows.map(|record| (Key::from(record.key()), Some(view.pin_record(record))));
-        let page = Vec::from_iter(rows);
-        status.rows_done += page.len() as u64;
-        match last {
-            Some(last) => self.rest = self.rest.after(&last),
-            None => self.is_done = true,
-        }
-        Ok(Some(page))
-    }
-}
 
 pub(super) fn current_rows(raft: &RaftStore, keys: &[Key]) -> Result<Vec<Row>, ReadError> {
     // A view makes the next writes copy their paths through the trees.
@@ -103,23 +38,13 @@ pub(super) async fn test_rows<R: Default>(
     test: impl Fn(&str, &[u8]) -> Result<R, String>,
 ) -> Vec<(Key, Result<R, String>)> {
     let mut results = Vec::with_capacity(rows.len());
-    let mut rows = rows.into_iter().peekable();
-    while rows.peek().is_some() {
-        let mut keys = Vec::new();
-        let mut records = Vec::new();
-        let mut bytes = 0;
-        while bytes < READ_BYTES
-            && let Some((key, record)) = rows.next()
-        {
-            if let Some(record) = record {
-                bytes += record.value_bytes();
-                records.push(record);
-                keys.push(key);
-            } else {
+    for RowBatch { keys, records } in batches(rows) {
+        let mut values = read_values(raft, &records).await.into_iter();
+        for (key, exists) in keys {
+            let Some(value) = exists.then(|| values.next()).flatten() else {
                 results.push((key, Ok(R::default())));
-            }
-        }
-        for (key, value) in keys.into_iter().zip(read_values(raft, &records).await) {
+                continue;
+            };
             let result = value.and_then(|json| {
                 let key = str::from_utf8(&key).map_err(|_| "the key is not UTF-8. Delete it")?;
                 let test = AssertUnwindSafe(|| test(key, &json));
@@ -197,6 +122,21 @@ impl Report {
             failures: Vec::new(),
         };
         Self { node: Arc::clone(node), status, failures: BTreeMap::new(), forgotten_failures: 0 }
+    }
+
+    /// Begins a pass over the table.
+    pub(super) fn begin_pass(&mut self, raft: &RaftStore) -> Result<TablePass, ReadError> {
+        let pass = TablePass::begin(raft, &self.status.table)?;
+        self.status.state = TableScanState::Scanning;
+        self.status.rows_done = 0;
+        self.status.rows_remaining = pass.rows_remaining;
+        Ok(pass)
+    }
+
+    /// Counts the latest `page` of `pass`.
+    pub(super) fn count_page(&mut self, pass: &TablePass, page: &[Row]) {
+        self.status.rows_done += page.len() as u64;
+        self.status.rows_remaining = pass.rows_remaining;
     }
 
     /// Records a failed row. Returns whether that is news, and one of the first hundred.
