@@ -1,4 +1,5 @@
-//! The wire types of Hearth's HTTP API, shared by the server and the client.
+//! The wire types of Hearth's HTTP API, shared by the server and the client, and the rules for
+//! the [`text`] that people type.
 //!
 //! Request types reject unknown fields. Response types ignore them, and response enums have an
 //! `Unknown` variant, so that a client can talk to a newer server. Types with a lifetime borrow
@@ -28,6 +29,7 @@ pub mod schema;
 pub mod search;
 pub mod sessions;
 pub mod tables;
+pub mod text;
 pub mod tokens;
 pub mod txn;
 pub mod verification;

@@ -8,3 +8,4 @@ pub mod index;
 pub mod keys;
 pub mod level;
 pub mod limits;
+pub mod terminal;

@@ -1,0 +1,100 @@
+//! Text for terminals and shells.
+
+use std::borrow::Cow;
+use std::path::Path;
+
+/// Returns whether `c` controls a terminal instead of showing on it: C0, DEL, C1, and the
+/// characters that override, embed or isolate the direction of text.
+pub fn is_control(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Returns `text` as one harmless line. Control characters become JSON's escapes, such as `\n` and
+/// `\u001b`, so compact JSON keeps its meaning.
+pub fn escape_line(text: &str) -> Cow<'_, str> {
+    if !text.contains(is_control) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        match c {
+            '\n' | '\r' | '\t' => escaped.extend(c.escape_default()),
+            c if is_control(c) => escaped.push_str(&format!("\\u{:04x}", u32::from(c))),
+            c => escaped.push(c),
+        }
+    }
+    Cow::Owned(escaped)
+}
+
+/// Like [`escape_line`], but keeps tabs and line ends (LF and CRLF).
+pub fn escape_lines(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for piece in text.split_inclusive(['\n', '\t']) {
+        let content = ["\r\n", "\n", "\t"].iter().find_map(|end| piece.strip_suffix(end));
+        let content = content.unwrap_or(piece);
+        escaped.push_str(&escape_line(content));
+        escaped.push_str(&piece[content.len()..]);
+    }
+    escaped
+}
+
+/// Quotes `text`, if necessary, as one word of a POSIX shell. The result has no control character,
+/// so it can be printed and copied. A word that begins with `-` still needs `--` before it.
+pub fn shell_quote(text: &str) -> String {
+    if !text.contains(is_control)
+        && let Ok(word) = shlex::try_quote(text)
+    {
+        return word.into_owned();
+    }
+    // shlex leaves control characters as they are.
+    let mut word = "$'".to_owned();
+    for c in text.chars() {
+        match c {
+            '\n' | '\r' | '\t' | '\\' | '\'' => word.extend(c.escape_default()),
+            c if is_control(c) => {
+                word.extend(c.to_string().bytes().map(|byte| format!("\\{byte:03o}")));
+            }
+            c => word.push(c),
+        }
+    }
+    word + "'"
+}
+
+/// Like [`shell_quote`], for a path.
+pub fn quote_path(path: &Path) -> String {
+    shell_quote(&path.to_string_lossy())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    const HOSTILE: &str = "a\x1b[2J\u{9b}1\u{202e}\x7f\r日本\t\r\n";
+
+    #[test]
+    fn escapes_control_characters() {
+        assert_eq!(escape_line(HOSTILE), r"a\u001b[2J\u009b1\u202e\u007f\r日本\t\r\n");
+        assert_eq!(escape_lines(HOSTILE), "a\\u001b[2J\\u009b1\\u202e\\u007f\\r日本\t\r\n");
+    }
+
+    #[test]
+    fn escaped_json_keeps_its_meaning() {
+        let json = serde_json::to_string(HOSTILE).unwrap();
+        assert_eq!(serde_json::from_str::<String>(&escape_line(&json)).unwrap(), HOSTILE);
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_word_as_it_was() {
+        assert_eq!(shell_quote("/a/b-c.crt"), "/a/b-c.crt");
+        assert_eq!(shell_quote("my certs/ca.crt"), "'my certs/ca.crt'");
+        for text in ["", "it's", "$(echo x) `y` !z", "~/*", "a\\b", "\x011'\\n$x", HOSTILE] {
+            let word = shell_quote(text);
+            assert!(!word.contains(is_control), "{word:?}");
+            let script = format!("printf '<%s>' {word}");
+            let printed = Command::new("bash").args(["-c", &script]).output().unwrap().stdout;
+            assert_eq!(String::from_utf8(printed).unwrap(), format!("<{text}>"));
+        }
+    }
+}
