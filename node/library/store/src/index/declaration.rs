@@ -2,11 +2,11 @@
 
 use std::any::type_name;
 
-use hearthdb_model::index::{Cast, Field, IndexDefinition};
+use hearthdb_model::index::{Cast, Field, IndexDefinition, PartType};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::index::probe::{INTEGER, Kind, STRING, Shape, probe};
+use crate::index::probe::{BOOLEAN, ELEMENT, INTEGER, Kind, LIST, STRING, Shape, probe};
 use crate::schema::Defaults;
 use crate::value::round_trip;
 use crate::{Code, Error, Index, Result};
@@ -195,6 +195,48 @@ pub fn check_equality_field<T: DeserializeOwned, V: DeserializeOwned>(
         Some("must be a string, an integer or a boolean, and be queried as one".to_owned())
     };
     reason.map_or(Ok(()), |reason| Err(describe_field::<T>(path, &reason)))
+}
+
+/// What the type of the rows says about the terms in a column of a search.
+#[derive(Debug, Clone, Copy)]
+pub struct ColumnShape {
+    /// `None` if the type accepts any JSON.
+    pub part_type: Option<PartType>,
+    /// The only values of an enum. Empty for any other type.
+    pub variants: &'static [&'static str],
+}
+
+/// Fails unless `T` has `field`, and its value can be indexed. Of a list, that concerns the elements.
+pub fn check_column<T: DeserializeOwned>(
+    field: Field<'_>,
+    is_list: bool,
+) -> Result<ColumnShape, String> {
+    let path = field.path;
+    check_field_exists::<T>(path)?;
+    let describe = |reason: &str| describe_field::<T>(path, reason);
+    let names = Vec::from_iter(field.names());
+    let whole = probe::<T>(&names);
+    let stored = match (&whole.kind, is_list) {
+        (Kind::Other(LIST), false) => {
+            return Err(describe(&format!("is an array. Write \"{path}[]\"")));
+        }
+        (_, false) => whole,
+        (Kind::Other(LIST) | Kind::Unknown, true) => probe::<T>(&[&names[..], &[ELEMENT]].concat()),
+        (kind, true) => {
+            return Err(describe(&format!("is {kind}, not a Vec or a set. Remove the []")));
+        }
+    };
+    let reason = mismatch(field, &stored, &Shape::default());
+    if let Some(reason) = reason.or_else(|| needs_cast(field, &stored.kind)) {
+        return Err(describe(&reason));
+    }
+    let part_type = match (field.cast, &stored.kind) {
+        (Some(Cast::Time), _) | (None, Kind::Scalar(INTEGER)) => Some(PartType::Integer),
+        (Some(_), _) | (None, Kind::Scalar(STRING)) => Some(PartType::Text),
+        (None, Kind::Scalar(BOOLEAN)) => Some(PartType::Boolean),
+        (None, _) => None,
+    };
+    Ok(ColumnShape { part_type, variants: stored.variants })
 }
 
 fn describe_field<T>(path: &str, reason: &str) -> String {

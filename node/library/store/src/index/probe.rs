@@ -17,7 +17,8 @@ pub(crate) const BOOLEAN: &str = "a boolean";
 pub(crate) const INTEGER: &str = "an integer";
 /// In a path, this stands for any element of a list, or any value of a map.
 pub(crate) const ELEMENT: &str = "\u{1}";
-const ARRAY: Kind = Kind::Other("an array");
+pub(crate) const LIST: &str = "an array";
+const ARRAY: Kind = Kind::Other(LIST);
 const OBJECT: Kind = Kind::Other("an object");
 
 /// The result of probing a type for a field path.
@@ -31,6 +32,8 @@ pub(crate) struct Shape {
     /// The real name of a field that the path names by an alias.
     pub(crate) alias_of: Option<&'static str>,
     pub(crate) enum_name: Option<&'static str>,
+    /// The names that an enum accepts. Empty for any other type.
+    pub(crate) variants: &'static [&'static str],
     /// The Rust type that has asked for the value, within any newtypes. Empty for a struct, a map and an
     /// enum.
     pub(crate) type_name: &'static str,
@@ -282,6 +285,7 @@ impl<'de> Deserializer<'de> for Probe<'_> {
             None => {
                 self.shape.kind = Kind::Scalar(STRING);
                 self.shape.enum_name = Some(name);
+                self.shape.variants = variants;
                 visitor.visit_enum(StrDeserializer::new(variants.first().unwrap_or(&"")))
             }
         }

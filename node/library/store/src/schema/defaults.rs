@@ -85,6 +85,16 @@ impl Defaults {
         })
     }
 
+    /// Like [`Defaults::of`], for a search. Only a row without its `scope` is left out of that.
+    pub fn of_search<T: Serialize + DeserializeOwned>(
+        scope: Option<&str>,
+        columns: &[&str],
+        texts: &[&str],
+    ) -> Option<Self> {
+        let defaults = Self::of::<T>(&[scope.as_slice(), columns].concat(), texts)?;
+        Some(Self { first_key: scope.map(str::to_owned), ..defaults })
+    }
+
     /// Returns the row with its defaults. One that the type cannot read stays as it is.
     ///
     /// # Errors

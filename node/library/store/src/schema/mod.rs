@@ -17,5 +17,7 @@ pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 
 pub use crate::bulk::{PAGE_ROWS_MAX, Pages};
-pub use crate::index::declaration::{check_equality_field, check_field_exists};
+pub use crate::index::declaration::{
+    ColumnShape, check_column, check_equality_field, check_field_exists,
+};
 pub use crate::name::plain::{PlainPart, decode_plain_key, decode_plain_name, encode_plain_name};
