@@ -9,6 +9,8 @@ import time
 from pathlib import Path
 from statistics import median
 
+from services import AGE_NAMES, BODY_BYTES, TOPICS, USERS
+
 APPLICATION_ROUTES = ["get", "insert", "page", "transfer", "hot"]
 WARM_UP_SECONDS = 0.5
 MIB = 1 << 20
@@ -23,6 +25,23 @@ COLUMNS = {
 HEADINGS = [heading for heading, _ in COLUMNS.values()]
 
 
+def request(route, posts):
+    """Returns the arguments of `bench http`. Any route that is not listed is a path to get."""
+    post = f'"slug":"<id>","topic":<{TOPICS}>,"author":<{USERS}>,"body":"{"x" * BODY_BYTES}"'
+    return {
+        "get": ["GET", f"/{route}/<{posts}>"],
+        "page": ["GET", f"/{route}/<{TOPICS}>"],
+        "insert": ["POST", "/insert", f"--body={{{post}}}"],
+        "transfer": ["POST", f"/transfer/<pair {USERS}>"],
+        "zipf": ["POST", f"/transfer/<zipf {USERS}>"],
+        "hot": ["POST", "/hot"],
+        "hot-add": ["POST", "/hot-add"],
+        "age-put": ["PUT", "/age", f'--body={{"name":"written-<{AGE_NAMES}>","age":<100>}}'],
+        "age-get": ["GET", f"/age/seed-<{AGE_NAMES}>"],
+        "purchase": ["POST", f"/purchase/<{USERS}>", "--idempotency-key=<id><id>"],
+    }.get(route.removeprefix("local-"), ["GET", f"/{route}"])
+
+
 def measure(service, route, seconds, clients=64, during=lambda: None):
     """Returns ok, errors, rate, p50_ms, p99_ms, max_ms, and the servers' cpu_us per request.
 
@@ -30,8 +49,8 @@ def measure(service, route, seconds, clients=64, during=lambda: None):
     """
     # A single client of a local read must use a follower or a standby.
     addresses = service.addresses[:: -1 if route.startswith("local-") else 1]
-    arguments = map(str, [route, seconds, clients, service.posts, *addresses])
-    command = [service.bed.programs / "load", *arguments]
+    command = [service.bed.programs / "bench", "http", f"--seconds={seconds}", f"--clients={clients}"]
+    command += [*request(route, service.posts), *addresses]
     cpu_before = cpu_seconds(service)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as load:
         try:

@@ -19,7 +19,10 @@ POSTGRES_VERSION = "18.6"
 def build_programs():
     """Builds with the workspace's versions of the dependencies, and returns the directory."""
     shutil.copyfile(HERE.parents[1] / "Cargo.lock", HERE / "Cargo.lock")
-    subprocess.run(["cargo", "build", "--release", "--target-dir", TARGET], cwd=HERE, check=True)
+    build = ["cargo", "build", "--release", "--target-dir", TARGET]
+    subprocess.run(build, cwd=HERE, check=True)
+    generator = "-p hearthdb-testkit -F programs --bin bench".split()
+    subprocess.run([*build, *generator], cwd=HERE.parents[1], check=True)
     return TARGET / "release"
 
 

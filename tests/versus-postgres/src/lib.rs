@@ -1,4 +1,4 @@
-//! The data model and the seed data that the services and the load generator share.
+//! The data model and the seed data that the services share.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-// `services.py` repeats some of these to check the totals.
+// `services.py` repeats some of these for its requests, and to check the totals.
 pub const SEED_POSTS: i64 = 50_000;
 pub const TOPICS: i64 = 100;
 /// Each user is an author, and has an account.
@@ -18,7 +18,6 @@ pub const USERS: i64 = 10_000;
 /// The number of authors with seed posts. It is a prime, so that every topic has many of them.
 pub const SEED_AUTHORS: i64 = 9_973;
 pub const SEED_BALANCE: i64 = 1_000_000;
-pub const AGE_NAMES: i64 = 1_000;
 pub const BODY_BYTES: usize = 200;
 pub const PAGE_ROWS: usize = 20;
 

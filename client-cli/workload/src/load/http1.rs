@@ -129,6 +129,13 @@ impl Connection {
         }
     }
 
+    /// Returns a header of the last response, if it is text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let head = std::str::from_utf8(self.response.get(..self.body_offset)?).ok()?;
+        let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+        headers.find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    }
+
     /// Returns the body of the last response.
     pub fn body(&self) -> &[u8] {
         self.response.get(self.body_offset..).unwrap_or_default()

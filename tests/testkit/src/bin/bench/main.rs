@@ -6,6 +6,7 @@
 //! ```
 
 mod failover;
+mod http;
 mod output;
 mod requests;
 mod setup;
@@ -18,7 +19,7 @@ use clap::{Parser, Subcommand};
 use hearthdb_testkit::program::{self, GlobalArguments};
 use tokio::runtime::Builder;
 
-/// Start local Hearth clusters and measure their performance.
+/// Measure the performance of Hearth.
 #[derive(Parser)]
 struct Cli {
     #[command(subcommand)]
@@ -31,6 +32,7 @@ struct Cli {
 enum Command {
     Versus(versus::Arguments),
     Failover(failover::Arguments),
+    Http(http::Arguments),
 }
 
 fn main() -> ExitCode {
@@ -48,5 +50,6 @@ async fn run(command: Command) -> Result<()> {
     match command {
         Command::Versus(arguments) => versus::run(arguments).await,
         Command::Failover(arguments) => failover::run(arguments).await,
+        Command::Http(arguments) => http::run(arguments).await,
     }
 }

@@ -29,6 +29,12 @@ impl ServerArguments {
     }
 }
 
+pub fn parse_seconds(text: &str) -> Result<Duration> {
+    let seconds = text.parse()?;
+    ensure!((0.0..=3600.0).contains(&seconds), "must be between 0 and 3600");
+    Ok(Duration::from_secs_f64(seconds))
+}
+
 /// Measures the disk that clusters use, and prints a description of the machine.
 pub fn print_machine() -> Result<()> {
     println!("{}", machine::describe(tempfile::tempdir()?.path())?);

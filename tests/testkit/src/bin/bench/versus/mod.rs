@@ -42,7 +42,7 @@ use self::client::Api;
 use self::report::{Report, describe};
 use self::store::Store;
 use self::target::{System, TargetCluster};
-use crate::setup::{self, ServerArguments};
+use crate::setup::{self, ServerArguments, parse_seconds};
 
 /// Maximum total CPU usage of idle servers: enough for heartbeats, but not for a checkpoint.
 const IDLE_CORES_MAX: f64 = 0.15;
@@ -99,12 +99,6 @@ pub struct Arguments {
 enum Role {
     Leader,
     Follower,
-}
-
-fn parse_seconds(text: &str) -> Result<Duration> {
-    let seconds = text.parse()?;
-    ensure!((0.0..=3600.0).contains(&seconds), "must be between 0 and 3600");
-    Ok(Duration::from_secs_f64(seconds))
 }
 
 pub async fn run(arguments: Arguments) -> Result<()> {
