@@ -24,6 +24,7 @@ from etcd_scenarios.cluster import Cluster
 from etcd_scenarios.sandbox import (
     TIMEOUT_SECONDS, Sandbox, beside_hearthd, ensure, ensure_equal, kill, wait_until,
 )
+from hearth_node import Node
 
 PYTHON_EXAMPLES = pathlib.Path(__file__).resolve().parents[2] / "examples/python"
 ADMIN_TOKEN = f"hearth_{'0' * 16}_{'0' * 64}"
@@ -41,10 +42,7 @@ class Store(Cluster):
             f'salt = "{"0" * 32}"\nhash = "{digest}"\n'
         ))
         self.tokens.chmod(0o600)
-        super().__init__(sandbox, "hearth")
-
-    def command(self, node):
-        return [*super().command(node), "--security-tokens", self.tokens]
+        super().__init__(sandbox, "hearth", flags=["--security-tokens", self.tokens])
 
     def send(self, method, path, node=1, **options):
         """Returns the first response that is not a server error."""
@@ -285,15 +283,12 @@ def private_ca(store):
         init = sandbox.start(name, beside_hearthd("hearth"), "security", "init", "--dir", name,
                              f"n1={sandbox.host}")
         ensure_equal("exit status of security init", 0, init.wait(TIMEOUT_SECONDS))
-    address, peer = sandbox.address(), sandbox.address()
-    sandbox.start(
-        "tls", beside_hearthd("hearthd"), "--name", "n1", "--data-dir", "tls",
-        "--initial-cluster", f"n1={peer}", "--peer-listen", peer, "--http-listen", address,
-        "--security-tls-cert", "trusted/n1/server.crt",
+    node = Node(
+        sandbox, "n1", "--security-tls-cert", "trusted/n1/server.crt",
         "--security-tls-key", "trusted/n1/server.key", "--security-tokens", store.tokens,
-        "--compute-cpu-pool", "0", "--compute-local-program-pool", "0",
     )
-    url, ca_file = f"https://{address}", str(sandbox.directory / "trusted/ca.crt")
+    node.start()
+    url, ca_file = f"https://{node.http}", str(sandbox.directory / "trusted/ca.crt")
     wait_until(url, lambda: requests.get(f"{url}/readyz", verify=ca_file, timeout=30).ok)
     for language in "rust", "python":
         for ca, expected in ("trusted", "listed at revision"), ("other", "HEARTH_CA"):
@@ -341,8 +336,5 @@ def run(sandbox):
     private_ca(store)
 
 
-# Exiting kills the processes. A handler also keeps them from inheriting an ignored SIGINT.
-for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
-    signal.signal(number, lambda number, _: sys.exit(128 + number))
 with Sandbox("examples", None) as examples_sandbox:
     run(examples_sandbox)

@@ -22,16 +22,10 @@ ADMIN_TOKEN = f"hearth_{'3' * 16}_{'3' * 64}"
 # These operations only stream, which the generated client does not support.
 STREAMS = {"watch"}
 ALL_BYTES = bytes(range(256))
-
-
-class ClusterWithTokens(Cluster):
-    """The token operations need authentication. Long timeouts outlast a stalled machine."""
-
-    def command(self, node):
-        return [*super().command(node), "--security-tokens", TOKENS,
-                "--compute-local-program-path", "/bin/true", "--request-timeout=30s",
-                "--raft-election-timeout-min=4s", "--raft-election-timeout-max=6s",
-                "--storage-stall-timeout=9s"]
+# The token operations need authentication. Long timeouts outlast a stalled machine.
+FLAGS = ["--security-tokens", TOKENS, "--compute-local-program-path", "/bin/true",
+         "--request-timeout=30s", "--raft-election-timeout-min=4s", "--raft-election-timeout-max=6s",
+         "--storage-stall-timeout=9s"]
 
 
 class Api:
@@ -224,7 +218,7 @@ def check_membership(api):
 
 def main():
     with Sandbox("generated-client", None) as sandbox:
-        cluster = ClusterWithTokens(sandbox, "hearth")
+        cluster = Cluster(sandbox, "hearth", flags=FLAGS)
         api = Api(sandbox.directory, f"http://{cluster.http[0]}")
         # Makes n0 the leader, which HEAD /leader needs.
         check_membership(api)

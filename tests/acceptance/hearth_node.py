@@ -1,4 +1,4 @@
-"""hearthd processes in a sandbox. Needs only the standard library."""
+"""Starts the nodes and clusters of every script, in a sandbox. Needs only the standard library."""
 
 import http.client
 
@@ -21,14 +21,18 @@ class Node:
         if not has_pools:
             self.flags += "--compute-cpu-pool=0", "--compute-local-program-pool=0"
 
-    def start(self, *flags, hearthd=None):
-        """Starts the process without waiting for it."""
-        self.process = self.sandbox.start(
-            self.log.stem, hearthd or beside_hearthd("hearthd"), f"--name={self.name}",
+    def command(self, *flags, hearthd=None):
+        return [
+            hearthd or beside_hearthd("hearthd"), f"--name={self.name}",
             f"--data-dir={self.data_dir}", f"--http-listen={self.http}",
             *([f"--etcd-listen={self.etcd}"] if self.etcd else []),
             f"--peer-listen={self.peer}", *self.flags, *flags,
-        )
+        ]
+
+    def start(self, *flags, hearthd=None, **options):
+        """Starts the process without waiting for it. The options are those of `Sandbox.start`."""
+        command = self.command(*flags, hearthd=hearthd)
+        self.process = self.sandbox.start(self.log.stem, *command, **options)
 
     def is_ready(self):
         connection = http.client.HTTPConnection(self.http, timeout=5)
@@ -48,20 +52,23 @@ class Node:
     def await_log(self, text):
         self.wait_until(f"to log '{text}'", lambda: text in self.sandbox.log(self.log.stem))
 
-    def stop(self):
+    def stop(self, expected=0):
         self.process.terminate()
         status = self.process.wait(TIMEOUT_SECONDS)
-        ensure(status == 0, f"{self.name} exited with {status} after SIGTERM")
+        ensure(status == expected, f"{self.name} exited with {status} after SIGTERM")
 
     def kill(self):
         if self.process:
             kill(self.process)
 
 
-def initial_cluster(nodes):
-    """Makes `nodes` the initial members of one cluster when they start, and returns them."""
+def initial_cluster(nodes, route=lambda peer: peer):
+    """Makes `nodes` the initial members of one cluster when they start, and returns them.
+
+    `route` maps a node's peer address to the one at which the others call it.
+    """
     nodes = list(nodes)
-    members = ",".join(f"{node.name}={node.peer}" for node in nodes)
+    members = ",".join(f"{node.name}={route(node.peer)}" for node in nodes)
     for node in nodes:
         node.flags.append(f"--initial-cluster={members}")
     return nodes

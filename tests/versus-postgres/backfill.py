@@ -95,7 +95,7 @@ def write_posts(hearth, rows, body_bytes=200):
 def run_cli(hearth, *arguments):
     bed = hearth.bed
     command = [bed.programs / "hearth", f"--endpoints={','.join(hearth.api)}", *arguments]
-    subprocess.run(command, stdout=subprocess.DEVNULL, stderr=bed.log, check=True)
+    subprocess.run(command, stdout=subprocess.DEVNULL, stderr=bed.errors, check=True)
 
 
 def measure_times(hearth, rows):

@@ -7,7 +7,7 @@ import time
 
 from endurance import disk_bytes
 from measurement import MIB, measure, memory_bytes, print_header, print_row
-from services import Service, call, start_nodes, wait_for_route
+from services import Service, call, wait_for_route
 from testbed import wait_until
 
 PURCHASES = 20 * 24 * 60 * 60
@@ -25,8 +25,8 @@ FLAGS = [
 
 def day(bed, options):
     bed.environment["VERSUS_WORKER"] = "1"
-    addresses = bed.free_addresses(1)
-    pids, api = start_nodes(bed, "on-hearth-mimalloc", [[f"--app-listen={addresses[0]}", *FLAGS]])
+    addresses = bed.addresses(1)
+    pids, api = bed.start_nodes("on-hearth-mimalloc", [[f"--app-listen={addresses[0]}", *FLAGS]])
     wait_for_route(addresses, "/empty")
     hearth = Service(bed, "Hearth", addresses, pids, api)
 

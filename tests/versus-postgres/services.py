@@ -29,7 +29,6 @@ TRANSACTION_POSTS = 1_000
 INSTANCES = 3
 
 POSTGRES_SETTINGS = """
-listen_addresses = '127.0.0.1'
 unix_socket_directories = ''
 shared_buffers = 1GB
 max_wal_size = 4GB
@@ -77,24 +76,11 @@ def wait_for_route(addresses, path):
     wait_until(f"{path} on {addresses}", lambda: [call(address, path) for address in addresses])
 
 
-def start_nodes(bed, program, flags_by_node, round_trip_ms=0):
-    """Returns the process IDs and the API addresses of a ready cluster."""
-    api, peers = bed.free_addresses(len(flags_by_node)), bed.free_addresses(len(flags_by_node))
-    members = ",".join(f"n{n}={bed.distant(peer, round_trip_ms)}" for n, peer in enumerate(peers))
-    pids = []
-    for node, flags in enumerate(flags_by_node):
-        command = [bed.programs / program, f"--name=n{node}", f"--data-dir=data-{api[node]}"]
-        command += [f"--http-listen={api[node]}", f"--peer-listen={peers[node]}"]
-        pids.append(bed.start([*command, f"--initial-cluster={members}", *flags], node))
-    wait_for_route(api, "/readyz")
-    return pids, api
-
-
 def start_hearth(bed, flags=(), program="on-hearth", round_trip_ms=0):
     """Starts and seeds the application on three nodes."""
-    addresses = bed.free_addresses(INSTANCES)
+    addresses = bed.addresses(INSTANCES)
     flags_by_node = [[f"--app-listen={address}", *flags] for address in addresses]
-    pids, api = start_nodes(bed, program, flags_by_node, round_trip_ms)
+    pids, api = bed.start_nodes(program, flags_by_node, round_trip_ms)
     wait_for_route(addresses, "/empty")
     service = Service(bed, "Hearth", addresses, pids, api)
     call(addresses[0], "/seed/users", "POST")
@@ -104,13 +90,13 @@ def start_hearth(bed, flags=(), program="on-hearth", round_trip_ms=0):
 
 def start_hearthd(bed, flags=(), nodes=INSTANCES):
     """Starts an empty cluster. This build has no local program to run in advance."""
-    pids, api = start_nodes(bed, "hearthd", [["--compute-local-program-pool=0", *flags]] * nodes)
+    pids, api = bed.start_nodes("hearthd", [["--compute-local-program-pool=0", *flags]] * nodes)
     return Service(bed, "Hearth", api, pids, api)
 
 
 def start_in_memory(bed):
-    addresses = bed.free_addresses(INSTANCES)
-    pids = [bed.start([bed.programs / "in-memory", it], n) for n, it in enumerate(addresses)]
+    addresses, program = bed.addresses(INSTANCES), bed.programs / "in-memory"
+    pids = [bed.start("in-memory", program, it, instance=n).pid for n, it in enumerate(addresses)]
     wait_for_route(addresses, "/empty")
     for address in addresses:
         call(address, "/seed", "POST")
@@ -132,28 +118,28 @@ class Postgres:
         self.bed, self.programs, self.pids = bed, Path(programs).resolve(), []
         # PostgreSQL refuses to run as root.
         self.user = "nobody" if os.getuid() == 0 else None
-        port = bed.free_port()
-        directory = bed.directory / f"postgres-{port}"
+        address = bed.address()
+        directory = bed.directory / f"postgres-{address}"
         directory.mkdir()
         if self.user:
             shutil.chown(directory, self.user)
         primary = directory / "primary"
-        self.connection = connection_string(f"127.0.0.1:{port}")
-        self.distant_connection = connection_string(bed.distant(f"127.0.0.1:{port}", round_trip_ms))
+        self.connection = connection_string(address)
+        self.distant_connection = connection_string(bed.distant(address, round_trip_ms))
         self.standby_connections = []
         self.run("initdb", "-D", primary, "-Uapp", "-Atrust", "-EUTF8", "--locale=C", "--no-sync")
         with open(primary / "postgresql.conf", "a") as file:
             print(f"{POSTGRES_SETTINGS}max_connections = {connections_max}", file=file)
             if standbys:
                 print("synchronous_standby_names = 'ANY 1 (*)'", file=file)
-        self.start(primary, port)
+        self.start(primary, address)
         wait_until("PostgreSQL", lambda: self.query("select"))
         for number in range(standbys):
             data = directory / f"standby-{number}"
             self.run("pg_basebackup", "-d", self.distant_connection, "-D", data, "-RN", "-cfast")
-            standby_port = bed.free_port()
-            self.start(data, standby_port)
-            self.standby_connections.append(connection_string(f"127.0.0.1:{standby_port}"))
+            standby = bed.address()
+            self.start(data, standby)
+            self.standby_connections.append(connection_string(standby))
         count = "select count(*) from pg_stat_replication where sync_state = 'quorum'"
         wait_until("the standbys", lambda: self.query(count) == str(standbys))
 
@@ -164,14 +150,19 @@ class Postgres:
         nearest = self.standby_connections[instance - 1 : instance] or [self.distant_connection]
         return [self.distant_connection, *nearest]
 
-    def start(self, data, port):
-        command = [self.programs / "postgres", "-D", data, "-p", str(port)]
-        self.pids.append(self.bed.start(command, stop=signal.SIGQUIT, user=self.user))
+    def start(self, data, address):
+        host, port = address.split(":")
+        command = [self.programs / "postgres", "-D", data, "-h", host, "-p", port]
+        server = self.bed.start("postgres", *command, user=self.user)
+        self.pids.append(server.pid)
+        # SIGKILL would leave its children and its shared memory behind.
+        self.bed.callback(server.wait)
+        self.bed.callback(server.send_signal, signal.SIGQUIT)
 
     def run(self, program, *arguments):
         return subprocess.check_output(
             [self.programs / program, *arguments],
-            stderr=self.bed.log,
+            stderr=self.bed.errors,
             cwd=self.bed.directory,
             env=self.bed.environment,
             user=self.user,
@@ -187,10 +178,10 @@ def start_on_postgres(postgres, pool_sizes=(8,)):
     bed, services = postgres.bed, []
     shared = Service(bed, "", [], posts=SEED_POSTS)
     for size in pool_sizes:
-        addresses, pids = bed.free_addresses(INSTANCES), list(postgres.pids)
+        addresses, pids = bed.addresses(INSTANCES), list(postgres.pids)
         for instance, address in enumerate(addresses):
             command = [bed.programs / "on-postgres", address, *postgres.connections(instance)]
-            pids.append(bed.start([*command, str(size)], instance))
+            pids.append(bed.start("on-postgres", *command, str(size), instance=instance).pid)
         wait_for_route(addresses, "/empty")
         name = f"PostgreSQL, pool of {size}"
         services.append(replace(shared, name=name, addresses=addresses, pids=pids))

@@ -1,19 +1,19 @@
 """Builds the programs, and owns the processes and files of a run."""
 
-import contextlib
 import os
 import shutil
-import signal
-import socket
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 TARGET = HERE.parents[1] / "target/versus-postgres"
 POSTGRES_VERSION = "18.6"
+
+sys.path.append(str(HERE.with_name("acceptance")))
+from etcd_scenarios.sandbox import Sandbox
+from hearth_node import Node, initial_cluster
 
 
 def build_programs():
@@ -41,34 +41,23 @@ def find_postgres():
     return max(servers, key=lambda path: float(path.parts[-3])).parent
 
 
-class Testbed(contextlib.ExitStack):
-    """A context whose processes are killed, and whose directory is deleted, when it ends."""
+class Testbed(Sandbox):
+    """A sandbox with the programs, and with the environment of the servers that start next."""
 
     def __init__(self, programs):
-        super().__init__()
-        self.programs = Path(programs).resolve()
         # /tmp is often in memory, where a flush costs nothing.
-        parent = os.environ.get("TMPDIR", "/var/tmp")
-        directory = tempfile.TemporaryDirectory(prefix="versus-postgres-", dir=parent)
-        self.directory = Path(self.enter_context(directory)).resolve()
+        parent = Path(os.environ.get("TMPDIR", "/var/tmp")).resolve()
+        super().__init__("versus-postgres", None, parent)
+        self.programs = Path(programs).resolve()
         self.directory.chmod(0o755)
-        self.log = self.enter_context(open(self.directory / "log", "a"))
+        # For the error output of commands.
+        self.errors = self.enter_context(open(self.directory / "commands.log", "a"))
         self.environment = {
             name: value
             for name, value in os.environ.items()
             if not name.startswith(("HEARTH", "PG"))
         }
         self.servers = {}
-        # These are below the ephemeral ports, so no outgoing connection takes one.
-        self.ports = iter(range(20_100, 30_000))
-
-    def __exit__(self, kind, error, traceback):
-        if isinstance(error, Exception):
-            # The servers must stop even if the output is a closed pipe.
-            with contextlib.suppress(OSError):
-                log = (self.directory / "log").read_text(errors="replace")
-                print(f"The servers' log ends with:\n{log[-4000:]}", file=sys.stderr)
-        return super().__exit__(kind, error, traceback)
 
     def preload(self, name, definition):
         """Compiles NAME.c with a macro, and preloads it in the processes that start from now on."""
@@ -82,41 +71,42 @@ class Testbed(contextlib.ExitStack):
         """Returns an address that leads to `address`, with this round-trip time."""
         if not round_trip_ms:
             return address
-        [proxy] = self.free_addresses(1)
-        self.start([self.programs / "delay", proxy, address, str(round_trip_ms)])
+        proxy = self.address()
+        self.start("delay", self.programs / "delay", proxy, address, str(round_trip_ms))
         return proxy
 
-    def free_port(self):
-        for port in self.ports:
-            with socket.socket() as probe, contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", port))
-                return port
-        raise RuntimeError("no port is free")
+    def addresses(self, count):
+        return [self.address() for _ in range(count)]
 
-    def free_addresses(self, count):
-        return [f"127.0.0.1:{self.free_port()}" for _ in range(count)]
-
-    def start(self, command, instance=0, stop=signal.SIGKILL, user=None):
-        """Starts a server, and returns its process ID."""
-        process = subprocess.Popen(
-            command,
-            stdout=self.log,
-            stderr=self.log,
-            cwd=self.directory,
+    def start(self, name, *command, instance=0, user=None):
+        # Linux may share the CPUs equally among sessions, which would change the results.
+        process = super().start(
+            name, *command, start_new_session=False, process_group=0, user=user,
             env=self.environment | {"VERSUS_INSTANCE": str(instance)},
-            user=user,
         )
-        self.callback(process.wait)
-        self.callback(process.send_signal, stop)
-        self.servers[process.pid] = (process, instance)
-        return process.pid
+        self.servers[process.pid] = (process, name, instance)
+        return process
+
+    def start_nodes(self, program, flags_by_node, round_trip_ms=0):
+        """Returns the process IDs and the API addresses of a ready cluster."""
+        nodes = []
+        for number, flags in enumerate(flags_by_node):
+            api, peer = self.addresses(2)
+            nodes.append(Node(self, f"n{number}", *flags, data_dir=f"data-{api.split(':')[1]}",
+                              addresses=(api, None, peer), has_pools=True))
+        initial_cluster(nodes, lambda peer: self.distant(peer, round_trip_ms))
+        for number, node in enumerate(nodes):
+            node.start(hearthd=self.programs / program, instance=number)
+        for node in nodes:
+            node.await_ready()
+        return [node.process.pid for node in nodes], [node.http for node in nodes]
 
     def stop(self, pid):
         """Shuts a server down. Returns a function that starts it with the current environment."""
-        process, instance = self.servers.pop(pid)
+        process, name, instance = self.servers.pop(pid)
         process.terminate()
         process.wait()
-        return lambda: self.start(process.args, instance)
+        return lambda: self.start(name, *process.args, instance=instance).pid
 
 
 def wait_until(event, check, timeout_seconds=60):

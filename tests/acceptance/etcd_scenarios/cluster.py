@@ -6,9 +6,23 @@ import signal
 
 import requests
 
-from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, kill, run, wait_until
+from hearth_node import Node, initial_cluster
+
+from .sandbox import ensure, kill, run, wait_until
 
 NODES = range(3)
+
+
+class EtcdNode(Node):
+    def __init__(self, *arguments, **options):
+        # etcd has no flags that turn pools off.
+        super().__init__(*arguments, has_pools=True, **options)
+
+    def command(self, hearthd=None):
+        url, peer = f"http://{self.etcd}", f"http://{self.peer}"
+        return ["etcd", "--name", self.name, "--data-dir", self.data_dir, *self.flags,
+                "--listen-client-urls", url, "--advertise-client-urls", url,
+                "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
 
 
 class Cluster:
@@ -17,38 +31,25 @@ class Cluster:
     def __init__(self, sandbox, store=None, first_endpoint=None, nodes=NODES, flags=(),
                  hearthd=None):
         self.sandbox, self.store = sandbox, store or sandbox.options.store
-        self.nodes, self.flags = nodes, flags
-        self.hearthd, self.credentials = hearthd, []
-        self.endpoints, self.http, self.peers = (
-            [sandbox.address() for _ in nodes] for _ in range(3)
-        )
-        self.endpoints[0] = first_endpoint or self.endpoints[0]
+        self.nodes, self.hearthd, self.credentials = nodes, hearthd, []
+        kind, scheme = (EtcdNode, "http://") if self.store == "etcd" else (Node, "")
+        members = (kind(sandbox, f"n{i}", *flags, data_dir=f"{self.store}{i}") for i in nodes)
+        self.members = initial_cluster(members, lambda peer: scheme + peer)
+        self.members[0].etcd = first_endpoint or self.members[0].etcd
+        self.endpoints = [member.etcd for member in self.members]
+        self.http = [member.http for member in self.members]
         self.urls = [f"http://{endpoint}" for endpoint in self.endpoints]
         self.processes = {}
         self.start(*nodes)
 
-    def command(self, node):
-        scheme = "http://" if self.store == "etcd" else ""
-        members = ",".join(f"n{i}={scheme}{self.peers[i]}" for i in self.nodes)
-        flags = ["--name", f"n{node}", "--data-dir", f"{self.store}{node}",
-                 "--initial-cluster", members, *self.flags]
-        if self.store == "etcd":
-            url, peer = self.urls[node], scheme + self.peers[node]
-            return ["etcd", *flags, "--listen-client-urls", url, "--advertise-client-urls", url,
-                    "--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
-        return [self.hearthd or beside_hearthd("hearthd"), *flags,
-                "--etcd-listen", self.endpoints[node],
-                "--http-listen", self.http[node], "--peer-listen", self.peers[node],
-                "--compute-cpu-pool", "0", "--compute-local-program-pool", "0"]
-
     def start(self, *nodes):
         """Starts the nodes and waits until they are healthy."""
         for node in nodes:
-            self.processes[node] = self.sandbox.start(f"{self.store}{node}", *self.command(node))
+            self.members[node].start(hearthd=self.hearthd)
+            self.processes[node] = self.members[node].process
         for node in nodes:
-            process, url = self.processes[node], f"{self.urls[node]}/health"
-            wait_until(url, lambda: process.poll() is not None or requests.get(url, timeout=5).ok)
-            ensure(process.poll() is None, f"node {node} exited with {process.returncode}")
+            url = f"{self.urls[node]}/health"
+            self.members[node].wait_until("to be healthy", lambda: requests.get(url, timeout=5).ok)
 
     def kill(self, node):
         process = self.processes.pop(node)
@@ -56,18 +57,15 @@ class Cluster:
         kill(process)
 
     def stop(self, node):
-        process = self.processes.pop(node)
-        process.terminate()
+        del self.processes[node]
         # etcd raises the signal again after its shutdown.
-        expected = -signal.SIGTERM if self.store == "etcd" else 0
-        status = process.wait(TIMEOUT_SECONDS)
-        ensure(status == expected, f"node {node} exited with {status} after SIGTERM")
+        self.members[node].stop(-signal.SIGTERM if self.store == "etcd" else 0)
 
     def destroy(self):
         """Frees the machine and the data directories for another cluster."""
         for node in self.nodes:
             self.kill(node)
-            shutil.rmtree(self.sandbox.directory / f"{self.store}{node}")
+            shutil.rmtree(self.members[node].data_dir)
 
     def leader(self):
         def leaders():

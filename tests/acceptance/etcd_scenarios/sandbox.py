@@ -73,10 +73,10 @@ def beside_hearthd(program):
 class Sandbox(contextlib.ExitStack):
     """Kills its processes on exit. After a failure, prints and keeps their logs."""
 
-    def __init__(self, name, options):
+    def __init__(self, name, options, parent=None):
         super().__init__()
         self.name, self.options, self.started = name, options, time.monotonic()
-        self.directory = pathlib.Path(tempfile.mkdtemp(prefix=f"hearth-{name}."))
+        self.directory = pathlib.Path(tempfile.mkdtemp(prefix=f"hearth-{name}.", dir=parent))
         # With a loopback address per process and ports below the ephemeral range, nothing can take
         # the port of a stopped node.
         pid = os.getpid()
@@ -84,6 +84,9 @@ class Sandbox(contextlib.ExitStack):
         self.ports = itertools.count(23790)
         os.environ["no_proxy"] = f"{self.host},localhost,{os.environ.get('no_proxy', '')}"
         os.environ["NO_PROXY"] = os.environ["no_proxy"]
+        # Exiting kills the processes. A handler also keeps them from inheriting an ignored SIGINT.
+        for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
+            signal.signal(number, lambda number, _: sys.exit(128 + number))
 
     def __exit__(self, kind, error, trace):
         failed = isinstance(error, Exception)
@@ -93,7 +96,9 @@ class Sandbox(contextlib.ExitStack):
                 lines = log.read_text(errors="replace").splitlines()[-8:]
                 report += [f"==> {log} <==", *(line[:400] for line in lines)]
             report += ["".join(traceback.format_exception(error)), f"{self.name}: FAILED"]
-            print("\n".join(report), file=sys.stderr, flush=True)
+            # The processes must stop even if the output is a closed pipe.
+            with contextlib.suppress(OSError):
+                print("\n".join(report), file=sys.stderr, flush=True)
         # A second signal must not interrupt the cleanup.
         for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
             signal.signal(number, signal.SIG_IGN)
@@ -105,12 +110,12 @@ class Sandbox(contextlib.ExitStack):
     def address(self):
         return f"{self.host}:{next(self.ports)}"
 
-    def start(self, name, *command, stdin=subprocess.DEVNULL):
+    def start(self, name, *command, stdin=subprocess.DEVNULL, start_new_session=True, **options):
         """Starts a process that appends its output to the log `name`."""
         with open(self.directory / f"{name}.log", "ab") as log:
             process = subprocess.Popen(
                 command, cwd=self.directory, stdin=stdin, stdout=log, stderr=log,
-                start_new_session=True,
+                start_new_session=start_new_session, **options,
             )
         self.callback(kill, process)
         return process

@@ -2,8 +2,6 @@
 
 import argparse
 import json
-import signal
-import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -13,16 +11,13 @@ from etcd_scenarios.sandbox import Sandbox, ensure, ensure_equal, wait_until
 from . import forwarding
 from .proxy import HOST_NAME, LossyRelay, Proxy
 
-
-class ProxiedCluster(Cluster):
-    def command(self, node):
-        return [
-            *super().command(node), "--http-hosts", HOST_NAME, "--http-proxies", "127.0.0.1",
-            # The bundled program would wait 3 s for its lock file.
-            "--compute-local-program-path", "/bin/true",
-            # Nodes end their streams after five election timeouts, which a stall must not reach.
-            "--raft-election-timeout-min", "1s", "--raft-election-timeout-max", "2s",
-        ]
+FLAGS = [
+    "--http-hosts", HOST_NAME, "--http-proxies", "127.0.0.1",
+    # The bundled program would wait 3 s for its lock file.
+    "--compute-local-program-path", "/bin/true",
+    # Nodes end their streams after five election timeouts, which a stall must not reach.
+    "--raft-election-timeout-min", "1s", "--raft-election-timeout-max", "2s",
+]
 
 
 class IdleRequests:
@@ -102,11 +97,9 @@ def main():
                         help="minimum time for which watches and lock waits stay open; use 100 to "
                         "exceed nginx's default timeouts")
     options = parser.parse_args()
-    for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
 
     with Sandbox("proxies", options) as sandbox:
-        cluster = ProxiedCluster(sandbox, "hearth")
+        cluster = Cluster(sandbox, "hearth", flags=FLAGS)
         relays = [LossyRelay(sandbox, node).address for node in cluster.http]
         proxy = Proxy(sandbox, "nginx", cluster.http)
         lossy_proxy = Proxy(sandbox, "nginx", relays)
