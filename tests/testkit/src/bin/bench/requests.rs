@@ -2,6 +2,7 @@
 
 use hearth_client::batch::Operation;
 use hearthdb_testkit::seed;
+use hearthdb_workload::load::http1;
 use hearthdb_workload::load::request::Request;
 use rand::RngExt;
 use serde_json::json;
@@ -14,9 +15,7 @@ pub fn random_value(bytes: usize) -> Vec<u8> {
 /// Runs `operations`, and expects all of them to succeed.
 pub fn batch(operations: &[Operation]) -> Request {
     let body = json!({ "operations": operations }).to_string();
-    let length = body.len();
-    let request =
-        format!("POST /v1/batch HTTP/1.1\r\nHost: node\r\nContent-Length: {length}\r\n\r\n{body}");
+    let request = http1::encode("POST", "/v1/batch", &[], Some(body.as_bytes()));
     // The result of a failed operation has this field.
-    Request::new(request.into_bytes(), None).with_forbidden_text(Some("\"code\":"))
+    Request::new(request, None).with_forbidden_text(Some("\"code\":"))
 }

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
 use hearthdb_testkit::load::Window;
 use hearthdb_testkit::sys;
-use hearthdb_workload::load::Recorder;
+use hearthdb_workload::load::{Pace, Recorder};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until, timeout};
@@ -161,24 +161,19 @@ impl Store {
         let (recorder, mut tasks) = (Arc::new(Recorder::new(1)), JoinSet::new());
         let (servers_before, client_before) = (self.cluster.cpu_time()?, sys::cpu_time("self")?);
         let (disk_before, started) = (self.cluster.disk_counts(), Instant::now());
-        let count = u32::try_from(clients.len())?;
-        for (mut client, first) in clients.drain(..).zip(0..) {
+        let (count, end) = (u32::try_from(clients.len())?, started + duration);
+        for (mut client, number) in clients.drain(..).zip(0..) {
             let recorder = Arc::clone(&recorder);
+            let open_loop = |rate: u32| Pace::open_loop(rate.into(), number, count, started);
+            let mut pace = rate.map_or(Some(Pace::Closed), open_loop).context("invalid rate")?;
             tasks.spawn(async move {
-                let mut completed = Instant::now();
-                for number in (first..).step_by(count as usize).take(operations_max) {
-                    let offset = rate.map(|rate| Duration::from_secs(number) / rate);
-                    let mut due = offset.map_or(completed, |offset| started + offset);
-                    // Without a rate, each client performs at least one operation.
-                    if due - started >= duration && (rate.is_some() || number != first) {
-                        sleep_until((started + duration).into()).await;
+                // Not the current time, so that a closed loop performs at least one operation.
+                let mut completed = started;
+                for _ in 0..operations_max {
+                    let Some(due) = pace.wait_until_due(completed, end).await else {
+                        sleep_until(end.into()).await;
                         break;
-                    }
-                    if due > completed {
-                        sleep_until(due.into()).await;
-                        // The timer's error is not part of the latency.
-                        due = Instant::now();
-                    }
+                    };
                     client.perform(action, past).await?;
                     completed = Instant::now();
                     recorder.record_success(0, completed - due, false);
