@@ -60,26 +60,13 @@ async fn first_node_does_not_bootstrap_while_members_connect_to_it() {
     rejoin_first_node(&mut cluster).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn second_cluster_stops_when_members_return() {
-    assert_superseded(start_cluster_grown_from_one_node().await).await;
-}
-
+/// `cluster_identity.rs` has the second clusters that start empty.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_from_leftover_bootstrap_backup_stops_when_members_return() {
     let mut cluster = start_cluster_grown_from_one_node().await;
     hearth(&cluster, "backup save b").expect_code(0);
-    cluster.add_flag(0, backup_flag(&cluster));
-    assert_superseded(cluster).await;
-}
-
-fn backup_flag(cluster: &Cluster) -> String {
-    format!("--bootstrap-backup={}", cluster.directory().join("b").display())
-}
-
-/// Restarts n1 with an empty disk while the other nodes are down, then starts them and asserts that
-/// n1 stops.
-async fn assert_superseded(mut cluster: Cluster) {
+    let backup_flag = format!("--bootstrap-backup={}", cluster.directory().join("b").display());
+    cluster.add_flag(0, &backup_flag);
     cluster.kill_all().unwrap();
     cluster.wipe_data_dir(0).unwrap();
     cluster.restart(0).await.unwrap();
@@ -92,7 +79,7 @@ async fn assert_superseded(mut cluster: Cluster) {
     cluster.spawn(0).unwrap();
     let log = wait_for_failure(&mut cluster, 0).await;
     assert_contains(log.lines().last().unwrap(), ["belongs to an older cluster"]);
-    cluster.remove_flag(0, &backup_flag(&cluster));
+    cluster.remove_flag(0, &backup_flag);
     cluster.add_flag(0, "--rejoin");
     rejoin_first_node(&mut cluster).await;
 

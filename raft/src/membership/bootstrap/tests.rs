@@ -296,28 +296,6 @@ async fn node_removed_before_joining_is_rejected() {
     assert_eq!((absent(&empty_membership()), absent(&all), absent(&without_n3)), (2, 2, 1));
 }
 
-#[tokio::test]
-async fn wiped_bootstrap_node_does_not_form_second_cluster() {
-    let ([mut n1, n2, n3], list, _) = bootstrapped_cluster().await;
-    let ((), joined) = tokio::join!(n1.serve(2), n2.bootstrap(&list));
-    joined.unwrap();
-    n1.wipe();
-    // n1 and n3, which never joined, form a majority. But n2 does not respond, so n1 cannot rule
-    // out an existing cluster.
-    let no_cluster_forms = async {
-        tokio::select! {
-            formed = n1.bootstrap(&list) => panic!("{formed:?}"),
-            joined = n3.bootstrap(&list) => panic!("{joined:?}"),
-            () = n2.drop_connections() => unreachable!(),
-        }
-    };
-    assert!(tokio::time::timeout(POLL_INTERVAL * 10, no_cluster_forms).await.is_err());
-    tokio::select! {
-        () = n1.assert_requests_new_id(&list, &n2) => {}
-        () = n3.drop_connections() => unreachable!(),
-    }
-}
-
 /// The new nodes are a majority of the list, but not of the cluster.
 #[tokio::test]
 async fn grown_list_does_not_form_second_cluster() {
