@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use hearthdb_testkit::data_files::copy_directory;
-use hearthdb_testkit::membership::{remove_member, wait_removed};
+use hearthdb_testkit::membership::{remove_member, status_from_leader, wait_removed};
 use hearthdb_testkit::workload::Workload;
 use hearthdb_testkit::{Cluster, Options, seed};
 use rand::RngExt;
@@ -27,6 +27,46 @@ const LOAD_ROUNDS: usize = 2;
 fn lose_disk(cluster: &mut Cluster, i: usize) {
     fixture::lose_disk(cluster, i);
     cluster.spawn(i).unwrap();
+}
+
+/// Waits until the only members are three voters, and returns the ID of node `i`.
+async fn voter_id(cluster: &Cluster, i: usize) -> u64 {
+    wait_for_three_voters(cluster).await;
+    let status = status_from_leader(cluster).await.unwrap();
+    status.members.iter().find(|member| member.name == cluster.node(i).name).unwrap().id
+}
+
+/// A node that lost its disk has forgotten its votes and its log, so it waits for a quorum of the
+/// others. The bootstrap node does not admit it again, and does not bootstrap itself again either.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_with_lost_disk_replaces_itself_without_data_loss() {
+    // With such long election timeouts, the leader has no time to wait for a response from the old
+    // member.
+    let flags = ["--raft-election-timeout-min=1s", "--raft-election-timeout-max=2s"];
+    let mut cluster = start_cluster(Options::default().flags(flags)).await;
+    cluster.wait_converged().await.unwrap();
+    // Write the key to n1 and n3 only.
+    cluster.kill(1).unwrap();
+    cluster.leader_among(&[0, 2]).await.unwrap();
+    put_eventually(&cluster.node(0).client, "kept", "value").await;
+    cluster.kill_all().unwrap();
+
+    // n2 and an empty n3 would form a majority that does not have the key.
+    cluster.wipe_data_dir(2).unwrap();
+    (1..3).for_each(|i| cluster.spawn(i).unwrap());
+    wait_for_text(&cluster.node(2).log, "has not admitted this node").await;
+    cluster.restart_all().await.unwrap();
+    cluster.node(2).client.assert_value("kept", "value").await;
+
+    for old in [0, 1] {
+        let old_id = voter_id(&cluster, old).await;
+        fixture::lose_disk(&mut cluster, old);
+        // n2 also has new addresses, and is told which member it replaces.
+        let new = if old == 0 { old } else { cluster.add_node("n2", &["--replace=n2"]).unwrap() };
+        cluster.restart(new).await.unwrap();
+        cluster.node(new).client.assert_value("kept", "value").await;
+        assert!(voter_id(&cluster, new).await > old_id);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,12 +156,24 @@ async fn removed_node_rejoins_as_new_member() {
     let mut cluster = start_cluster(Options::default()).await;
     let [_, removed, _] = leader_and_followers(&mut cluster).await;
     let name = cluster.node(removed).name.clone();
+    put_eventually(&cluster.node(removed).client, "before", "v").await;
+    let old_id = voter_id(&cluster, removed).await;
+
+    // An intact member keeps its ID, even at a different address.
+    cluster.kill(removed).unwrap();
+    cluster.change_addresses(&[removed]).unwrap();
+    cluster.add_flag(removed, "--rejoin");
+    cluster.restart(removed).await.unwrap();
+    assert_eq!(voter_id(&cluster, removed).await, old_id);
+
     remove_member(&cluster.running_nodes(), &name, Some("even-voters")).await.unwrap();
     wait_removed(cluster.node(removed)).await.unwrap();
     cluster.kill(removed).unwrap();
+    cluster.remove_flag(removed, "--rejoin");
     cluster.add_flag(removed, "--cluster-rejoin-if-removed");
     cluster.restart(removed).await.unwrap();
-    wait_for_three_voters(&cluster).await;
+    assert!(voter_id(&cluster, removed).await > old_id);
+    cluster.node(removed).client.assert_value("before", "v").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

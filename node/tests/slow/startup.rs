@@ -16,7 +16,7 @@ use hearthdb_testkit::{Cluster, Options, wait};
 use rustix::process::Signal;
 
 use crate::fixture::{
-    leader_and_followers, put_eventually, read_log, retry, start_cluster, wait_for_text, wait_until,
+    leader_and_followers, read_log, retry, start_cluster, wait_for_text, wait_until,
 };
 
 const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -238,33 +238,6 @@ async fn cluster_ids(cluster: &Cluster) -> Result<Vec<String>> {
         ids.push(status.cluster_id);
     }
     Ok(ids)
-}
-
-/// A node that lost its disk has forgotten its votes and its log, so it waits for a quorum of the
-/// others. The bootstrap node does not admit it again, and does not bootstrap itself again either.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_with_lost_disk_replaces_itself_without_data_loss() {
-    let mut cluster = start_cluster(Options::default()).await;
-    cluster.wait_converged().await.unwrap();
-    // Write the key to n1 and n3 only.
-    cluster.kill(1).unwrap();
-    cluster.leader_among(&[0, 2]).await.unwrap();
-    put_eventually(&cluster.node(0).client, "kept", "value").await;
-    cluster.kill_all().unwrap();
-
-    // n2 and an empty n3 would form a majority that does not have the key.
-    cluster.wipe_data_dir(2).unwrap();
-    (1..3).for_each(|i| cluster.spawn(i).unwrap());
-    wait_for_text(&cluster.node(2).log, "has not admitted this node").await;
-    cluster.restart_all().await.unwrap();
-    cluster.node(2).client.assert_value("kept", "value").await;
-
-    for i in [0, 1] {
-        cluster.kill(i).unwrap();
-        cluster.wipe_data_dir(i).unwrap();
-        cluster.restart(i).await.unwrap();
-        cluster.node(i).client.assert_value("kept", "value").await;
-    }
 }
 
 /// Unless all three nodes are up, the bootstrap node cannot distinguish a first start from a lost

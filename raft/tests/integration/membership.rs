@@ -68,14 +68,6 @@ impl NodeDir {
         }
     }
 
-    /// Starts the node as with `--rejoin`.
-    async fn rejoin(&self) -> RaftStore {
-        let (listener, address) = listen().await;
-        let options = self.options(&address);
-        hearthdb_raft::rejoin(&options).await.unwrap();
-        RaftStore::open(options, listener, &Registry::new()).await.unwrap()
-    }
-
     /// Bootstraps a new single-member cluster.
     async fn bootstrap(&self) -> (RaftStore, String) {
         self.open(|options| {
@@ -223,59 +215,6 @@ async fn forwarded_writes_have_known_outcome_when_leader_stops() {
     }
     for store in stores {
         store.close(TIMEOUT).await.unwrap();
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "slow: waits for a replacement"]
-async fn node_with_lost_disk_replaces_itself_under_new_id() {
-    let disks = ["n1", "n2", "n3"].map(NodeDir::new);
-    let ([n1, n2, n3], [n1_address, ..]) = three_voters(&disks).await;
-    put(&n1, "kept").await;
-    let old_id = n3.identity().node_id;
-    close(n3).await;
-
-    // With such long election timeouts, the leader has no time to wait for a response from the old
-    // member.
-    let empty_disk = NodeDir::new("n3");
-    let (n3, _) = empty_disk
-        .open(|options| {
-            options.join = vec![n1_address];
-            options.replace = Some("n3".to_owned());
-        })
-        .await;
-    assert!(n3.identity().node_id > old_id);
-    wait_until("the old member is removed", async || {
-        n1.members().await.iter().all(|member| member.id != old_id)
-    })
-    .await;
-    assert_eq!(voters(&n1).await, ["n1", "n2", "n3"]);
-    assert!(has_key(&n3, "kept").await);
-    for store in [n1, n2, n3] {
-        close(store).await;
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removed_node_rejoins_as_new_member() {
-    let disks = ["n1", "n2"].map(NodeDir::new);
-    let (n1, n1_address) = disks[0].bootstrap().await;
-    put(&n1, "before").await;
-    let (n2, _) = disks[1].join(&n1_address).await;
-    let id = n2.identity().node_id;
-    close(n2).await;
-
-    // An intact member keeps its ID, even at a different address.
-    let n2 = disks[1].rejoin().await;
-    assert_eq!(n2.identity().node_id, id);
-    apply_change(&n1, remove("n2"), None).await.unwrap();
-    close(n2).await;
-
-    let n2 = disks[1].rejoin().await;
-    assert!(n2.identity().node_id > id);
-    assert!(has_key(&n2, "before").await && n2.status().removal_reason.is_none());
-    for store in [n1, n2] {
-        close(store).await;
     }
 }
 
