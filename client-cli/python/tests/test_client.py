@@ -344,9 +344,9 @@ class Locks(Case):
 
 class Settings(Case):
     def test_precedence(self):
-        secret = str(sandbox.write("secret", "p\n"))
+        secret = str(sandbox.write("secret", "\ufeffp\r\n"))
         (sandbox.directory / "hearth").mkdir()
-        sandbox.write("hearth/contexts.toml", f"""current = "a"
+        sandbox.write("hearth/contexts.toml", f"""\ufeffcurrent = "a"
             context.a = {{ endpoints = ["http://a:1"], token_file = "{secret}" }}
             context.b = {{ endpoints = ["http://b:1"], user = "u", password_file = "{secret}" }}""")
         self.enterContext(mock.patch("ssl.SSLContext.load_default_certs"))  # It is slow.

@@ -3,11 +3,12 @@
 //! The file contains paths to secrets, never the secrets themselves.
 
 use std::collections::BTreeMap;
+use std::env;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
 
 use hearth_client::endpoint::Endpoint;
+use hearthdb_api::text::file::read_text_file;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::support::failure::Failure;
@@ -68,7 +69,7 @@ pub(crate) fn default_path() -> Option<PathBuf> {
 impl Contexts {
     /// Reads the contexts from `file`. A missing file is treated as empty.
     pub(crate) fn read(file: &Path) -> Result<Self, Failure> {
-        let text = match fs::read_to_string(file) {
+        let text = match read_text_file(file) {
             Ok(text) => text,
             Err(error) => match error.kind() {
                 // `PermissionDenied` occurs in containers where HOME points to another user's home

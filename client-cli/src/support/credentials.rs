@@ -2,13 +2,13 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{env, fmt};
 
 use hearth_client::options::{Options, User};
 use hearth_client::tokens;
+use hearthdb_api::text::file::read_text;
 use hearthdb_etcd_api::proto::AuthenticateRequest;
 use hearthdb_etcd_api::{Client, Status};
 
@@ -124,12 +124,7 @@ pub(crate) fn read_secret(
             "{kind} file {file} is accessible to other users: run chmod 600 {file}"
         ));
     }
-    let text = io::read_to_string(opened.take(FILE_BYTES_MAX + 1)).map_err(read_error)?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(Failure::Usage(format!(
-            "invalid {kind} file {file}: larger than {FILE_BYTES_MAX} bytes"
-        )));
-    }
+    let text = read_text(opened, FILE_BYTES_MAX).map_err(read_error)?;
     if text.trim().is_empty() {
         return Err(Failure::Usage(format!("{kind} file {file} is empty")));
     }

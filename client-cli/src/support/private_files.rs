@@ -6,10 +6,12 @@ use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use hearthdb_api::text::file::read_bundle;
+
 use super::failure::Failure;
 
 pub(crate) fn read_text(file: &Path) -> Result<String, Failure> {
-    fs::read_to_string(file).map_err(|error| Failure::file("read", file, error))
+    fs::File::open(file).and_then(read_bundle).map_err(|error| Failure::file("read", file, error))
 }
 
 /// Atomically writes a file with mode 0600. A concurrent reader sees either the old or the new

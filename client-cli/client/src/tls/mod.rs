@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearthdb_api::text::file::read_bundle;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
@@ -156,7 +157,9 @@ fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Error>
 }
 
 fn read_file(file: &Path) -> Result<Vec<u8>, Error> {
-    std::fs::read(file)
+    std::fs::File::open(file)
+        .and_then(read_bundle)
+        .map(String::into_bytes)
         .map_err(|error| Error::tls(format!("cannot read {}: {error}", file.display()), error))
 }
 

@@ -75,7 +75,7 @@ def _context(name: str | None) -> Json:
     if os.path.exists(path):
         try:
             with open(path, "rb") as file:
-                contexts = tomllib.load(file)
+                contexts = tomllib.loads(_decode(file.read()))
         except (OSError, ValueError) as error:
             raise ValueError(f"cannot read {path}: {error}") from error
     if name is None and (name := contexts.get("current")) is None:
@@ -161,9 +161,23 @@ def _secret(settings: Json, kind: str) -> str | None:
         # The path is not shown, because it may be the secret itself.
         raise ValueError(f"cannot read the {kind} file: {error.strerror}. "
                          f"Check HEARTH_{kind.upper()}_FILE") from None
-    if not secret.strip() or len(secret) > SECRET_BYTES_MAX:
+    try:
+        text = _decode(secret) if len(secret) <= SECRET_BYTES_MAX else ""
+    except ValueError as error:
+        raise ValueError(f"cannot read {kind} file {path}: {error}") from None
+    if not text.strip():
         raise ValueError(f"{kind} file {path} is empty, or larger than {SECRET_BYTES_MAX} bytes")
-    return secret.decode().rstrip("\r\n")
+    return text.rstrip("\r\n")
+
+
+def _decode(data: bytes) -> str:
+    try:
+        return data.decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+    # Raised here, because the original error holds the file, which may be a secret.
+    raise ValueError(f"line {line} is not valid UTF-8. Save the file as UTF-8, or convert it from "
+                     "its encoding, as in `iconv -f UTF-16 -t UTF-8 FILE > NEW_FILE`")
 
 
 def tls(settings: Json) -> ssl.SSLContext:

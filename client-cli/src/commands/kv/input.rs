@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
 
+use hearthdb_api::text::file::read_text;
+
 use crate::support::failure::Failure;
 
 /// Maximum input size. It is above every server limit and only prevents an oversized file or
@@ -18,6 +20,12 @@ pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
     let name = path.display().to_string();
     let file = File::open(path).map_err(|error| Failure::file("open", path, error))?;
     read_bounded(file, &name)
+}
+
+/// Like [`read_input`], for text.
+pub(super) fn read_text_input(path: &Path) -> Result<String, Failure> {
+    let name = if path.as_os_str() == "-" { Path::new("stdin") } else { path };
+    read_text(&read_input(path)?[..], u64::MAX).map_err(|error| Failure::file("read", name, error))
 }
 
 /// Reads `reader` to the end. Fails if the input exceeds `INPUT_BYTES_MAX`.

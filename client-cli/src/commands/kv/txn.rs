@@ -7,7 +7,7 @@ use hearth_client::txn;
 use hearth_client::txn::{TxnOpResult, TxnResponse};
 
 use super::format::preview_value;
-use super::input::read_input;
+use super::input::read_text_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -49,7 +49,8 @@ impl Txn {
     /// Reads and validates the transaction, applies it, and prints the results.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        let txn = txn::Txn::parse(&read_input(&self.file)?).map_err(Failure::Usage)?;
+        let txn =
+            txn::Txn::parse(read_text_input(&self.file)?.as_bytes()).map_err(Failure::Usage)?;
         let response = client.txn(&txn, Some(&self.idempotency.key_or_random())).await?;
         if output.format == Format::Json {
             return output.json(&response);

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use hearth_client::endpoint::is_loopback;
+use hearthdb_api::text::file::read_text_file;
 use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
@@ -195,9 +196,8 @@ pub(super) fn configured_nodes(dir: &Path) -> Result<BTreeMap<String, NodeAddres
     for entry in fs::read_dir(dir).map_err(read_error)? {
         let file = entry.map_err(read_error)?.path().join(CONFIG_FILE);
         // Skip entries that are not node directories, and configurations that no longer parse.
-        let addresses = fs::read_to_string(file)
-            .ok()
-            .and_then(|text| toml::from_str::<NodeAddresses>(&text).ok());
+        let addresses =
+            read_text_file(file).ok().and_then(|text| toml::from_str::<NodeAddresses>(&text).ok());
         nodes.extend(addresses.map(|addresses| (addresses.name.clone(), addresses)));
     }
     Ok(nodes)
@@ -208,7 +208,7 @@ pub(super) fn configured_nodes(dir: &Path) -> Result<BTreeMap<String, NodeAddres
 pub(super) fn configured_install_dir(dir: &Path) -> Option<PathBuf> {
     let candidate = fs::read_dir(dir).ok()?.filter_map(|entry| {
         let node_dir = entry.ok()?.path();
-        let text = fs::read_to_string(node_dir.join(CONFIG_FILE)).ok()?;
+        let text = read_text_file(node_dir.join(CONFIG_FILE)).ok()?;
         let configuration: toml::Table = toml::from_str(&text).ok()?;
         let certificate = configuration.get("security")?.get("tls_cert")?.as_str()?;
         Path::new(certificate)

@@ -13,6 +13,7 @@ use super::certificate::{Certificate, format_expiry};
 use crate::support::duration::DAY;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::private_files::read_text;
 use crate::support::text::shell_quote;
 
 /// Certificates with fewer days left than this should be renewed.
@@ -128,9 +129,8 @@ fn collect_certificates(
     now: SystemTime,
     statuses: &mut Vec<CertificateStatus>,
 ) -> Result<(), Failure> {
-    let read_error = |error| Failure::file("read", &file, error);
-    let text = fs::read(&file).map_err(read_error)?;
-    for mut certificate in Certificate::parse_all(&text, &file)? {
+    let text = read_text(&file)?;
+    for mut certificate in Certificate::parse_all(text.as_bytes(), &file)? {
         let remaining = certificate.not_after.duration_since(now).ok();
         let days_left = remaining.map(|remaining| remaining.as_secs() / DAY.as_secs());
         let mut is_revoked = false;

@@ -101,7 +101,10 @@ async fn reports_invalid_or_insecure_token_file() {
     for (text, expected) in [
         (None, missing.to_owned()),
         (Some(" \n".to_owned()), format!("token file {path} is empty")),
-        (Some("x".repeat(4097)), format!("invalid token file {path}: larger than 4096 bytes")),
+        (
+            Some("x".repeat(4097)),
+            format!("cannot read token file {path}: it is larger than the limit of 4096 bytes"),
+        ),
         (Some("two\nlines".to_owned()), "the token contains an invalid character".to_owned()),
     ] {
         if let Some(text) = text {

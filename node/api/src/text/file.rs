@@ -121,6 +121,15 @@ pub fn read_text_file(path: impl AsRef<Path>) -> io::Result<String> {
     read_text(File::open(path)?, u64::MAX)
 }
 
+/// Like [`read_text`] without a limit, for PEM and lists of secrets, which people join with `cat`.
+/// It also removes the byte order marks of the later parts, each of which would hide a line.
+///
+/// # Errors
+/// Those of [`TextReader`].
+pub fn read_bundle(source: impl Read) -> io::Result<String> {
+    Ok(read_text(source, u64::MAX)?.replace('\u{feff}', ""))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

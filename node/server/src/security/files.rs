@@ -3,6 +3,7 @@
 //!
 //! Startup, reload and `--check-config` all use this module to read and validate the files.
 
+use std::fs::File;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,6 +11,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
 use hearthdb_api::crypto::PROVIDER;
+use hearthdb_api::text::file::read_bundle;
 use hearthdb_api::tokens::redact;
 use hearthdb_raft::PeerCredentials;
 use rustls::RootCertStore;
@@ -152,6 +154,12 @@ impl SecurityFiles {
             None => return Ok(None),
             Some(PeerFiles::Secret(path)) => {
                 let text = read_text("security.peer_secret", path)?;
+                // In UTF-16 without a byte order mark, a comment would count as a secret.
+                ensure!(
+                    !text.contains('\0'),
+                    "security.peer_secret {}: the file has NUL characters. Save it as UTF-8",
+                    path.display()
+                );
                 // One secret per line. There are two during a rotation.
                 let lines = text
                     .lines()
@@ -247,7 +255,7 @@ pub(super) fn describe(setting: &str, path: &Path) -> String {
 }
 
 fn read_text(setting: &str, path: &Path) -> anyhow::Result<String> {
-    std::fs::read_to_string(path).with_context(|| describe(setting, path))
+    File::open(path).and_then(read_bundle).with_context(|| describe(setting, path))
 }
 
 /// Returns at least one certificate.
@@ -286,4 +294,28 @@ fn read_private_key(setting: &str, path: &Path) -> anyhow::Result<PrivateKeyDer<
             path.display()
         )
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_is_never_a_peer_secret() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let peers = Some(PeerFiles::Secret(file.path().to_owned()));
+        let files = SecurityFiles { peers, ..SecurityFiles::default() };
+        let read = |bytes: Vec<u8>| {
+            std::fs::write(file.path(), bytes).unwrap();
+            match files.read_peer_credentials() {
+                Ok(Some(PeerCredentials::Secrets(secrets))) => Some(secrets.join(",")),
+                _ => None,
+            }
+        };
+        let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+        let text = "\u{feff}# old\r\none\r\n\u{feff}# new\r\ntwo\r\n";
+        assert_eq!(read(text.into()).unwrap(), "one,two");
+        assert_eq!(read(utf16(text)).unwrap(), "one,two");
+        assert_eq!(read(utf16("# old\none\n")), None);
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use hearthdb_api::text::file::read_text_file;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -19,7 +20,7 @@ pub(crate) struct Entry {
 
 /// Returns the file's keys in order. A parse error starts with its line number.
 pub(super) fn read(path: &Path) -> Result<Vec<Entry>, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    let text = read_text_file(path).map_err(|error| error.to_string())?;
     let line = |offset: usize| text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
     let table = DeTable::parse(&text).map_err(|error| {
         // The full error shows the source line with a caret, but one line is enough.
