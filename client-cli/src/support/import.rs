@@ -10,10 +10,9 @@ use hearth_client::batch::{BatchOpResult, Operation};
 use hearth_client::client::Client;
 use hearth_client::error::{Error, Outcome, Problem};
 use hearth_client::idempotency::IdempotencyKey;
-use indicatif::ProgressBar;
 
 use super::failure::Failure;
-use super::output::progress_style;
+pub(crate) use super::progress::progress_bar;
 
 /// Maximum size of one entry or row. Fits the largest value with every byte escaped.
 const ENTRY_BYTES_MAX: usize = 10 << 20;
@@ -117,12 +116,6 @@ pub(crate) fn quote(text: &str) -> String {
         Some((end, _)) => format!("{:?}…", &text[..end]),
         None => format!("{text:?}"),
     }
-}
-
-/// Returns a bar for `total` of `unit`, which is drawn only on a terminal and until it is dropped.
-pub(crate) fn progress_bar(total: u64, unit: &'static str) -> ProgressBar {
-    let style = progress_style("{bar:30} {pos} of {len} {msg}, {eta} left");
-    ProgressBar::new(total).with_message(unit).with_style(style)
 }
 
 /// Sends a batch, and retries it on other nodes if necessary. Returns the revision of each operation.

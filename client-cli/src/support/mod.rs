@@ -13,6 +13,7 @@ pub mod output;
 pub(crate) mod paged_delete;
 pub(crate) mod private_files;
 pub(crate) mod program;
+pub(crate) mod progress;
 pub(crate) mod scratch;
 pub mod supervisor;
 pub(crate) mod text;
