@@ -10,6 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use hearthdb_api::text::time::parse_system_time;
 use serde_json::{Map, Value};
 
 use crate::client::{Call, Client};
@@ -233,7 +234,7 @@ impl DeliveredLines {
     /// Returns the timestamp to resume from, or `None` if no line has been delivered yet.
     fn resume_since(&self) -> Option<String> {
         let (first, last) = self.time_range.as_ref()?;
-        let last = humantime::parse_rfc3339_weak(last).ok()?;
+        let last = parse_system_time(last, None).ok()?;
         let overlapping =
             humantime::format_rfc3339_micros(last.checked_sub(RESUME_OVERLAP)?).to_string();
         // Lines older than the first delivered line were not requested.

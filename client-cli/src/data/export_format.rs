@@ -7,6 +7,7 @@ use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
+use hearthdb_api::text::time::parse_time;
 use serde::{Deserialize, Serialize};
 
 use crate::support::import::quote;
@@ -93,10 +94,8 @@ impl Line {
             _ => return Err("expected exactly one of `text` and `value_base64`".to_owned()),
         };
         let expires_at = self.expires_at.map(|time| {
-            humantime::parse_rfc3339(&time).map_err(|_| {
-                let time = quote(&time);
-                format!("`expires_at` is {time}. Use a UTC time such as 2030-01-31T12:00:00Z")
-            })
+            let parsed = parse_time(&time, None).map(SystemTime::from);
+            parsed.map_err(|reason| format!("`expires_at` is {}: {reason}", quote(&time)))
         });
         Ok(Entry {
             key,

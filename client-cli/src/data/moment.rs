@@ -3,23 +3,26 @@
 use std::str::FromStr;
 use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, FixedOffset, Local, NaiveDateTime, NaiveTime, TimeDelta, TimeZone};
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::list::ListOptions;
+use hearthdb_api::text::quantity::parse_duration;
+use hearthdb_api::text::time::{parse_system_time, parse_time};
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp, civil};
 
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
 /// Maximum age of a time of day that is taken to mean yesterday. A time that is only a little ahead
 /// is more likely in the wrong time zone, and must not revert a whole day.
-const YESTERDAY_AGE_MAX: TimeDelta = TimeDelta::hours(12);
+const YESTERDAY_AGE_MAX: SignedDuration = SignedDuration::from_hours(12);
 
 /// Maximum difference between this machine's clock and the cluster's, as between members.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-const EXPECTED: &str = "expected a revision, or a time such as 14:02, '2030-01-31 14:02:30', \
-    2030-01-31T14:02:30Z or '10m ago'";
+const EXPECTED: &str = "expected a revision, or a time such as 14:02, 2030-01-31, \
+    '2030-01-31 14:02:30', 2030-01-31T14:02:30Z or '10m ago'";
 
 /// A time or a revision.
 #[derive(Debug, Clone)]
@@ -32,7 +35,7 @@ pub(crate) struct Moment {
 #[derive(Debug, Clone, Copy)]
 enum Position {
     Revision(u64),
-    Time(DateTime<FixedOffset>),
+    Time(Timestamp),
 }
 
 /// Selects the revision of a read.
@@ -87,7 +90,7 @@ pub(crate) async fn find_clock_problem(
         let skew = seconds(skew);
         return Ok(Some(format!("the members' clocks differ by {skew} (see `hearth status`)")));
     }
-    let time = history.time.and_then(|time| humantime::parse_rfc3339(&time).ok()).unwrap_or(sent);
+    let time = history.time.and_then(|time| parse_system_time(&time, None).ok()).unwrap_or(sent);
     let differences =
         [(time.duration_since(received), "ahead of"), (sent.duration_since(time), "behind")];
     Ok(differences.into_iter().find_map(|(difference, side)| {
@@ -98,8 +101,8 @@ pub(crate) async fn find_clock_problem(
 
 /// Parses a time like a [`Moment`], but no revision.
 pub(crate) fn parse_past_time(text: &str) -> Result<SystemTime, String> {
-    let time = parse_time(text, &Local::now());
-    time.map(SystemTime::from).map_err(|error| error.replace("a revision, or ", ""))
+    let time = parse_moment(text, Timestamp::now(), &TimeZone::system());
+    time.map(to_system_time).map_err(|error| error.replace("a revision, or ", ""))
 }
 
 impl Moment {
@@ -125,8 +128,11 @@ impl Moment {
             Position::Revision(revision) => return Ok(revision),
             Position::Time(time) => time,
         };
-        let result = client.kv_revision_at(keys, time.into()).await;
-        let meaning = format!("{} is {}", self.text, time.format("%F %T %:z"));
+        let result = client.kv_revision_at(keys, to_system_time(time)).await;
+        let has_offset = parse_time(&self.text, None).is_ok();
+        let zone = if has_offset { TimeZone::UTC } else { TimeZone::system() };
+        let local = time.to_zoned_datetime(zone);
+        let meaning = format!("{} is {}", self.text, local.strftime("%F %T %:z"));
         output.note(&match &result {
             Ok(revision) => format!("{meaning}, revision {revision}"),
             Err(error) if error.has_code(Code::InvalidParameter) => {
@@ -144,51 +150,50 @@ impl FromStr for Moment {
     fn from_str(text: &str) -> Result<Self, String> {
         let position = match text.parse() {
             Ok(revision) if revision > 0 => Position::Revision(revision),
-            _ => Position::Time(parse_time(text, &Local::now())?),
+            _ => Position::Time(parse_moment(text, Timestamp::now(), &TimeZone::system())?),
         };
         Ok(Self { text: text.to_owned(), position })
     }
 }
 
-/// Parses a time. Without an offset, it is in the time zone of `now`.
-fn parse_time<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Result<DateTime<FixedOffset>, String> {
-    if text == "now" {
-        return Ok(now.fixed_offset());
-    }
-    if let Some(age) = text.strip_suffix(" ago") {
-        let age = humantime::parse_duration(age).map_err(|_| EXPECTED)?;
-        let age = TimeDelta::from_std(age).map_err(|_| EXPECTED)?;
-        return Ok(now.clone().checked_sub_signed(age).ok_or(EXPECTED)?.fixed_offset());
-    }
-    if let Ok(time) = text.parse() {
-        return Ok(time);
-    }
-    let local = match text.split_once([' ', 'T']) {
-        Some((date, time)) => NaiveDateTime::new(
-            date.parse().map_err(|_| EXPECTED)?,
-            time.parse().map_err(|_| EXPECTED)?,
-        ),
-        None => last_occurrence(text.parse().map_err(|_| EXPECTED)?, now.naive_local())?,
+/// Parses `now`, an age such as `10m ago`, a time of day, or what [`parse_time`] accepts.
+fn parse_moment(text: &str, now: Timestamp, zone: &TimeZone) -> Result<Timestamp, String> {
+    let text = text.trim();
+    let is_time_of_day =
+        text.contains(':') && text.chars().all(|c| c.is_ascii_digit() || ":.".contains(c));
+    let time = if text == "now" {
+        now
+    } else if let Some(age) = text.strip_suffix(" ago") {
+        now.checked_sub(parse_duration(age)?).map_err(|_| EXPECTED)?
+    } else if is_time_of_day {
+        let padding = if text.find(':') == Some(1) { "0" } else { "" };
+        let time = format!("{padding}{text}").parse().map_err(|_| EXPECTED)?;
+        parse_time(&last_occurrence(time, zone.to_datetime(now))?.to_string(), Some(zone))?
+    } else if text.contains('-') {
+        parse_time(text, Some(zone))?
+    } else {
+        return Err(EXPECTED.to_owned());
     };
-    let time = now.timezone().from_local_datetime(&local).single().ok_or_else(|| {
-        format!(
-            "a clock change skips or repeats {local}. Add the UTC offset, as in {}{}",
-            local.format("%FT%T"),
-            now.fixed_offset().offset()
-        )
-    })?;
-    Ok(time.fixed_offset())
+    if time < Timestamp::UNIX_EPOCH {
+        return Err("the time is before 1970. Check the year".to_owned());
+    }
+    Ok(time)
 }
 
-fn last_occurrence(time: NaiveTime, now: NaiveDateTime) -> Result<NaiveDateTime, String> {
-    let today = now.date().and_time(time);
-    let yesterday = today - TimeDelta::days(1);
+/// Converts a result of [`parse_moment`], which is never before the epoch.
+fn to_system_time(time: Timestamp) -> SystemTime {
+    SystemTime::UNIX_EPOCH + time.as_duration().unsigned_abs()
+}
+
+fn last_occurrence(time: civil::Time, now: civil::DateTime) -> Result<civil::DateTime, String> {
+    let today = now.date().to_datetime(time);
+    let yesterday = today - SignedDuration::from_hours(24);
     if today <= now {
         Ok(today)
-    } else if now - yesterday <= YESTERDAY_AGE_MAX {
+    } else if now.duration_since(yesterday) <= YESTERDAY_AGE_MAX {
         Ok(yesterday)
     } else {
-        let now = now.format("%T");
+        let (now, yesterday) = (now.strftime("%T"), yesterday.strftime("%F %T%.f"));
         Err(format!("the local time is only {now}. For yesterday, pass '{yesterday}'"))
     }
 }
@@ -199,22 +204,28 @@ mod tests {
 
     #[test]
     fn parses_local_absolute_and_relative_times() {
-        let now = DateTime::parse_from_rfc3339("2030-01-31T09:00:00+02:00").unwrap();
+        let (now, offset) = ("2030-01-31T09:00:00+02:00".parse().unwrap(), jiff::tz::offset(2));
         for (text, expected) in [
             ("08:02", "2030-01-31T08:02:00+02:00"),
-            ("08:02:30.5", "2030-01-31T08:02:30.500+02:00"),
+            ("08:02:30.5", "2030-01-31T08:02:30.5+02:00"),
+            ("8:02", "2030-01-31T08:02:00+02:00"),
+            ("2030-01-05", "2030-01-05T00:00:00+02:00"),
+            ("2030-01-05T21:05Z", "2030-01-05T23:05:00+02:00"),
+            ("2030-01-05 21:05:00+00", "2030-01-05T23:05:00+02:00"),
+            ("1969-12-31", "the time is before 1970. Check the year"),
             ("23:58", "2030-01-30T23:58:00+02:00"),
             ("09:01", "the local time is only 09:00:00. For yesterday, pass '2030-01-30 09:01:00'"),
             ("2030-01-30 09:01", "2030-01-30T09:01:00+02:00"),
-            ("2030-01-30T09:01:02Z", "2030-01-30T09:01:02+00:00"),
-            ("2030-01-30 09:01:02 -05:00", "2030-01-30T09:01:02-05:00"),
+            ("2030-01-30T09:01:02Z", "2030-01-30T11:01:02+02:00"),
+            ("2030-01-30 09:01:02 -05:00", "2030-01-30T16:01:02+02:00"),
             ("1h 10m ago", "2030-01-31T07:50:00+02:00"),
             ("9999999years ago", EXPECTED),
             ("10m", EXPECTED),
             ("25:00", EXPECTED),
             ("0", EXPECTED),
         ] {
-            let parsed = parse_time(text, &now).map(|time| time.to_rfc3339());
+            let parsed = parse_moment(text, now, &TimeZone::fixed(offset));
+            let parsed = parsed.map(|time| time.display_with_offset(offset).to_string());
             assert_eq!(parsed.unwrap_or_else(|error| error), expected, "{text}");
         }
     }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use hearthdb_api::text::quantity::parse_duration;
+
 pub(crate) const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// Parses a duration such as `500ms`, `10s`, `1h30m` or `7d`. A bare number means seconds. The
@@ -16,20 +18,20 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
 
 /// Like [`parse`], but accepts zero.
 pub(crate) fn parse_or_zero(text: &str) -> Result<Duration, String> {
-    let is_zero =
-        text.trim().parse() == Ok(0_u64) || humantime::parse_duration(text) == Ok(Duration::ZERO);
-    if is_zero { Ok(Duration::ZERO) } else { parse(text) }
+    if parse_any(text)?.is_zero() { Ok(Duration::ZERO) } else { parse(text) }
 }
 
 /// Like [`parse`], but accepts up to 100 years, the maximum TTL of a key.
 pub(crate) fn parse_long(text: &str) -> Result<Duration, String> {
-    let seconds = || text.trim().parse().ok().map(Duration::from_secs);
-    match humantime::parse_duration(text).ok().or_else(seconds) {
-        None => Err("expected a duration such as 500ms, 10s or 1h30m".to_owned()),
-        Some(Duration::ZERO) => Err("must be greater than zero".to_owned()),
-        Some(duration) if duration <= 100 * 366 * DAY => Ok(duration),
-        Some(_) => Err("must be at most 100 years".to_owned()),
+    match parse_any(text)? {
+        Duration::ZERO => Err("must be greater than zero".to_owned()),
+        duration if duration <= 100 * 366 * DAY => Ok(duration),
+        _ => Err("must be at most 100 years".to_owned()),
     }
+}
+
+fn parse_any(text: &str) -> Result<Duration, String> {
+    text.trim().parse().map(Duration::from_secs).or_else(|_| parse_duration(text))
 }
 
 #[cfg(test)]
@@ -53,6 +55,7 @@ mod tests {
             ("s", None),
             ("-1s", None),
             ("soon", None),
+            ("30M", None),
             ("99999999999999999999", None),
             ("9999999999h", None),
         ] {

@@ -20,7 +20,8 @@ TOKEN, PASSWORD = {"token", "token_file"}, {"password", "password_file"}
 CLUSTER = {"endpoints", "context", "ca", "cert", "key"}
 UNIT_SECONDS = {"ns|nsec|nanos": 1e-9, "[uµ]s|usec": 1e-6, "ms|msec|millis": 1e-3,
                 "s|secs?|seconds?": 1, "m|mins?|minutes?": 60, "h|hrs?|hours?": 3600,
-                "d|days?": 86400, "w|weeks?": 604800}
+                "d|days?": 86400, "w|wks?|weeks?": 604800, "months?": 2630016,
+                "y|yrs?|years?": 31557600}
 
 
 def resolve(arguments: Json) -> Json:

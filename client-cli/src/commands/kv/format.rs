@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use chrono::{DateTime, Local};
+use hearthdb_api::text::time::parse_time;
+use jiff::tz::TimeZone;
 use serde::Serialize;
 
 use crate::support::text::{escape_control_chars, format_count, format_size};
@@ -51,8 +52,8 @@ pub(super) fn format_key_count(count: u64) -> String {
 /// Formats an RFC 3339 time in the local time zone.
 pub(super) fn format_local_time(time: Option<&str>, format: &str) -> String {
     let time = time.unwrap_or("unknown");
-    let local = time.parse::<DateTime<Local>>();
-    local.map_or_else(|_| time.to_owned(), |time| time.format(format).to_string())
+    let local = parse_time(time, None).map(|time| time.to_zoned_datetime(TimeZone::system()));
+    local.map_or_else(|_| time.to_owned(), |time| time.strftime(format).to_string())
 }
 
 /// Converts a duration to milliseconds for JSON output.

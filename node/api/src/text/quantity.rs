@@ -31,7 +31,10 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
             return Err("the unit M is ambiguous. Write m for minutes, or d for days".to_owned());
         }
         let term = humantime::parse_duration(&format!("{number}{unit}")).map_err(|_| EXPECTED)?;
-        total = total.checked_add(term).ok_or(EXPECTED)?;
+        total = total.saturating_add(term);
+        if total > Duration::from_millis(u64::MAX) {
+            return Err("the duration is too long to count in milliseconds".to_owned());
+        }
         rest = tail;
         if rest.is_empty() {
             return Ok(total);
@@ -80,8 +83,8 @@ mod tests {
 
     #[test]
     fn refuses_unclear_durations() {
-        let overflow = "18446744073709551615s 1000ms";
-        for text in ["", "s", "30", "1h30", "1H", "-1s", "1 5s", "1,5s", "5m ago", overflow] {
+        assert!(parse_duration("18446744073709551615s 1000ms").unwrap_err().contains("too long"));
+        for text in ["", "s", "30", "1h30", "1H", "-1s", "1 5s", "1,5s", "5m ago"] {
             assert!(parse_duration(text).unwrap_err().starts_with("expected"), "{text:?}");
         }
         for text in ["30M", "30 M", "1h30M"] {

@@ -1,5 +1,7 @@
 //! Points in time.
 
+use std::time::SystemTime;
+
 use jiff::Timestamp;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::TimeZone;
@@ -34,6 +36,14 @@ pub fn parse_time(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, Stri
         ));
     }
     Ok(time)
+}
+
+/// Like [`parse_time`], with the standard library's type.
+///
+/// # Errors
+/// Those of [`parse_time`].
+pub fn parse_system_time(text: &str, zone: Option<&TimeZone>) -> Result<SystemTime, String> {
+    parse_time(text, zone)?.try_into().map_err(|_| EXPECTED.to_owned())
 }
 
 #[cfg(test)]

@@ -7,12 +7,13 @@ use axum::body::Body;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use hearthdb_api::text::quantity::parse_duration;
 use hearthdb_api::tokens::{
     CreatedToken, NewToken, Role, TokenInfo, TokenList, TokenSource, redact,
 };
 use hearthdb_model::limits::KEY_BYTES_MAX;
 use hearthdb_server::addresses;
-use hearthdb_server::connections::parameters::{parse_duration, percent_decode, reject_query};
+use hearthdb_server::connections::parameters::{percent_decode, reject_query};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::{Code, Problem};

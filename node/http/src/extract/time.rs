@@ -2,11 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use hearthdb_api::text::time::parse_system_time;
 use hearthdb_raft::{HistoryClock, ReadError};
-use hearthdb_server::connections::parameters::{Parameters, invalid_parameter, parse_digits};
+use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_state::state::contents::State;
+use jiff::tz::TimeZone;
 
 /// Maximum time by which a client's clock may be ahead when it asks for the present.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
@@ -17,11 +19,8 @@ pub(crate) async fn revision_at(
     params: &Parameters,
     at: &str,
 ) -> Result<u64, Problem> {
-    let time = parse_time(at).ok_or_else(|| {
-        invalid_parameter(format!(
-            "at: {at:?} is not a time. Use RFC 3339, such as 2026-05-17T14:02:00Z"
-        ))
-    })?;
+    let time = parse_query_time(at, None)
+        .map_err(|reason| invalid_parameter(format!("at: {at:?}: {reason}")))?;
     if params.get("revision").is_some() {
         return Err(invalid_parameter("at: a time cannot be combined with revision. Remove one"));
     }
@@ -66,28 +65,15 @@ pub(crate) fn format_time(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-/// Parses RFC 3339. humantime alone accepts only UTC.
-fn parse_time(text: &str) -> Option<SystemTime> {
-    let text = text.to_ascii_uppercase();
-    let (local, zone) = match text.strip_suffix('Z') {
-        Some(local) => (local, "+00:00"),
-        None => text.split_at_checked(text.len().checked_sub("+00:00".len())?)?,
+/// Like [`parse_system_time`], for a query. A plus sign that the client did not encode arrives as a space.
+pub(crate) fn parse_query_time(text: &str, zone: Option<&TimeZone>) -> Result<SystemTime, String> {
+    let with_plus = match text.rsplit_once(' ') {
+        Some((time, offset)) if time.contains(':') && offset.starts_with(char::is_numeric) => {
+            format!("{time}+{offset}")
+        }
+        _ => text.to_owned(),
     };
-    // humantime ignores some characters after the seconds.
-    let fraction = local.get("2026-05-17T14:02:00".len()..)?;
-    if !fraction.is_empty() {
-        parse_digits::<u128>(fraction.strip_prefix('.')?)?;
-    }
-    let time = humantime::parse_rfc3339(&format!("{local}Z")).ok()?;
-    let hours = parse_digits::<u64>(zone.get(1..3)?).filter(|hours| *hours < 24)?;
-    let minutes = parse_digits::<u64>(zone.get(3..)?.strip_prefix(':')?).filter(|it| *it < 60)?;
-    let offset = Duration::from_secs(60 * (60 * hours + minutes));
-    match zone.get(..1)? {
-        // A plus sign that the client did not encode arrives as a space.
-        "+" | " " => time.checked_sub(offset),
-        "-" => time.checked_add(offset),
-        _ => None,
-    }
+    parse_system_time(&with_plus, zone)
 }
 
 #[cfg(test)]
@@ -103,12 +89,13 @@ mod tests {
             ("14:02:00.5 02:00", Some("12:02:00.500Z")),
             ("14:02:00-08:00", Some("22:02:00.000Z")),
             ("14:02:00", None),
-            ("14:02Z", None),
-            ("14:02:00+24:00", None),
+            ("14:02Z", Some("14:02:00.000Z")),
+            ("14:02:00+99:00", None),
             ("14:02:00+02:00Z", None),
             ("14:02:00ééé", None),
         ] {
-            let parsed = parse_time(&format!("2026-05-17T{time}")).map(format_time);
+            let parsed =
+                parse_query_time(&format!("2026-05-17T{time}"), None).ok().map(format_time);
             assert_eq!(parsed, expected.map(|time| format!("2026-05-17T{time}")), "{time}");
         }
     }

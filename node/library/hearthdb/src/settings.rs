@@ -27,6 +27,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use hearthdb_api::text::quantity;
+
 /// The argument of [`App::setup`](crate::App::setup). Every field must be a long flag.
 pub trait Settings: clap::Args + Send + 'static {
     /// The fields that diagnostics, errors and the help must not reveal. `--print-config` prints
@@ -78,8 +80,7 @@ impl fmt::Debug for Check<'_> {
 /// # Errors
 /// Returns the reason, with an example.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text)
-        .map_err(|error| format!("{error}; use a duration such as 500ms or 5s"))
+    quantity::parse_duration(text)
 }
 
 /// Parses a size such as `64MiB` into bytes, as a clap `value_parser`.
@@ -87,6 +88,5 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// # Errors
 /// Returns the reason, with an example.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
-    let size = text.parse::<bytesize::ByteSize>().map(|size| size.as_u64());
-    size.map_err(|error| format!("{error}; use a size such as 64MiB, or a number of bytes"))
+    quantity::parse_size(text)
 }

@@ -6,6 +6,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use axum::http::Uri;
+use hearthdb_api::text::quantity::parse_duration;
 use percent_encoding::percent_decode_str;
 
 use crate::request::caller::Consistency;
@@ -110,9 +111,9 @@ impl Parameters {
         let Some(text) = self.get(name) else {
             return Ok(None);
         };
-        parse_duration(text).map(Some).map_err(|error| {
-            invalid_parameter(format!("{name}: {error}. Use a duration such as 500ms"))
-        })
+        parse_duration(text)
+            .map(Some)
+            .map_err(|error| invalid_parameter(format!("{name}: {error}")))
     }
 }
 
@@ -148,30 +149,6 @@ pub fn reject_query(uri: &Uri) -> Result<(), Problem> {
         None | Some("") => Ok(()),
         Some(query) => {
             Err(invalid_parameter(format!("{query}: this route takes no query parameters")))
-        }
-    }
-}
-
-/// Parses a duration such as `500ms` or `1h30m`: integers, each followed by a unit, as the OpenAPI
-/// document specifies.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    /// Fits the maximum TTL, 100 years, in milliseconds.
-    const DIGITS_MAX: usize = 13;
-    const UNITS: [&str; 7] = ["ms", "s", "m", "h", "d", "w", "y"];
-    let duration = humantime::parse_duration(text).map_err(|error| error.to_string())?;
-    let numbers = text.split(|c: char| c.is_ascii_lowercase()).filter(|part| !part.is_empty());
-    let mut units = text.split(|c: char| c.is_ascii_digit()).filter(|part| !part.is_empty());
-    let is_integer = |number: &str| {
-        number.trim_start_matches('0').len() <= DIGITS_MAX
-            && number.bytes().all(|byte| byte.is_ascii_digit())
-    };
-    let are_integers = numbers.clone().all(is_integer);
-    // humantime accepts 0 without a unit.
-    let has_unit = text.ends_with(|c: char| c.is_ascii_lowercase());
-    match has_unit && are_integers && units.all(|unit| UNITS.contains(&unit)) {
-        true => Ok(duration),
-        false => {
-            Err(format!("{text:?} must consist of integers with the units {}", UNITS.join(", ")))
         }
     }
 }
@@ -243,11 +220,5 @@ mod tests {
         let parameters = Parameters::parse(&uri, &["prefix", "limit"]).unwrap();
         assert_eq!(parameters.get("prefix"), Some("a/b c+"));
         assert_eq!(parameters.limit(1, 10).unwrap(), 10);
-    }
-
-    #[test]
-    fn parses_the_maximum_ttl_in_milliseconds() {
-        let ttl = Duration::from_secs(100 * 366 * 24 * 60 * 60);
-        assert_eq!(parse_duration(&format!("{}ms", ttl.as_millis())), Ok(ttl));
     }
 }

@@ -11,6 +11,7 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use anyhow::{Context, anyhow, ensure};
+use hearthdb_api::text::time::parse_system_time;
 use hearthdb_api::tokens::Role;
 use hearthdb_state::command::principal::{APPLICATION_PRINCIPAL, Grant};
 use rand::Rng;
@@ -134,7 +135,7 @@ struct TokenEntry {
     #[serde(default)]
     prefixes: Vec<String>,
     /// RFC 3339.
-    expires: Option<String>,
+    expires: Option<toml::Value>,
     salt: String,
     hash: String,
 }
@@ -201,9 +202,11 @@ impl TokenEntry {
                 "{field}: expected {digits} lowercase hexadecimal digits"
             );
         }
-        let expires = self.expires.as_deref().map(humantime::parse_rfc3339).transpose();
-        let expires_at =
-            expires.context("expires: expected a timestamp such as 2027-12-21T00:00:00Z")?;
+        let expires = self.expires.map(|time| match time {
+            toml::Value::String(text) => parse_system_time(&text, None),
+            unquoted => parse_system_time(&unquoted.to_string(), None),
+        });
+        let expires_at = expires.transpose().map_err(|reason| anyhow!("expires: {reason}"))?;
         let name = parse_name(&self.name).map_err(|error| anyhow!("name: {error}"))?;
         ensure!(
             self.role != Role::Admin || self.prefixes.is_empty(),
@@ -319,7 +322,7 @@ mod tests {
             ("hearth_1_2".to_owned(), "line 1: "),
             (entry("0123", ""), "token 1: id: expected 16 lowercase hexadecimal digits"),
             (valid.repeat(2), "token 2: id: 0123456789abcdef is a duplicate"),
-            (entry(&token.id, "expires = 'soon'"), "token 1: expires: expected a timestamp"),
+            (entry(&token.id, "expires = 'soon'"), "token 1: expires: expected a time"),
             (entry(&token.id, "expiry = 'soon'"), "unknown field `expiry`"),
             (valid.replace("'write'", "'root'"), "unknown variant `root`"),
             (valid.replace("'ci'", "'a b'"), "token 1: name: "),

@@ -15,12 +15,15 @@ use axum::http::header::{ACCEPT, CONTENT_TYPE};
 use axum::http::{HeaderMap, HeaderValue, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
+use hearthdb_api::text::quantity::parse_duration;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
+use jiff::tz::TimeZone;
 
 use crate::api::logs::follow::{LogReader, StreamMode};
 use crate::api::logs::rpc::{Filter, Level};
+use crate::extract::time::parse_query_time;
 use crate::openapi::errors;
 use crate::response::{X_ACCEL_BUFFERING, escape_line_separators};
 
@@ -144,10 +147,9 @@ pub async fn logs(
 
 /// Parses an absolute or relative time and formats it like a log timestamp.
 fn parse_since(text: &str) -> Result<String, Problem> {
-    let ago =
-        humantime::parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
+    let ago = parse_duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
     let time = ago
-        .or_else(|| humantime::parse_rfc3339_weak(text).ok())
+        .or_else(|| parse_query_time(text, Some(&TimeZone::UTC)).ok())
         .filter(|time| *time >= SystemTime::UNIX_EPOCH);
     let invalid_time = || {
         invalid_parameter(format!(

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 #[cfg(test)]
 use hearthdb_api::schema::TimeToLive;
+use hearthdb_api::text::quantity::parse_duration;
 use hearthdb_model::limits::VALUE_BYTES_MAX;
-use hearthdb_server::connections::parameters;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_state::command::op::{AddOptions, Attachment, TxnOp};
 use serde::Deserialize;
@@ -221,7 +221,7 @@ pub(super) fn decode_value(
 }
 
 fn parse_ttl_ms(location: &str, text: &str) -> Result<std::num::NonZeroU64, Problem> {
-    let ttl = parameters::parse_duration(text).ok().and_then(|ttl| validate_ttl(ttl).ok());
+    let ttl = parse_duration(text).ok().and_then(|ttl| validate_ttl(ttl).ok());
     ttl.ok_or_else(|| {
         invalid_body(format!(
             "{location}: ttl: expected a duration such as 30s, up to 100 years, got {text:?}"

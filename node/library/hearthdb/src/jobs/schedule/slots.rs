@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
+use hearthdb_api::text::quantity::parse_duration;
 use jiff::Timestamp;
 use jiff::tz::{TimeZone, TimeZoneDatabase};
 
@@ -73,7 +74,7 @@ impl Slots {
     /// Returns the slots of a [`Schedule::definition`].
     pub(super) fn parse(definition: &str) -> Option<Self> {
         match definition.strip_prefix("every ") {
-            Some(interval) => Schedule::every(humantime::parse_duration(interval).ok()?).slots.ok(),
+            Some(interval) => Schedule::every(parse_duration(interval).ok()?).slots.ok(),
             None => {
                 definition.rsplit_once(' ').and_then(|(fields, zone)| Self::cron(fields, zone).ok())
             }
