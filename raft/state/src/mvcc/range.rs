@@ -5,23 +5,26 @@
 //! skipped with one seek.
 //!
 //! The keys that have been deleted since a past revision may be far more than fit in memory. Such a
-//! range is therefore read in consecutive parts, each with its own [`Snapshot`].
+//! range is therefore read in consecutive parts, each with its own [`Snapshot`]. Consecutive pages share
+//! their work through [`past_reads`](crate::state::past_reads).
 
 use std::cmp::Ordering;
 use std::io;
+use std::sync::Arc;
 
 use crate::command::key::{Key, KeyRange};
 use crate::mvcc::changes::{ChangeReader, fetch_record};
 use crate::state::contents::State;
 use crate::state::deletion_summary::DeletionSummaryV1;
+use crate::state::past_reads::{Count, Window};
 use crate::state::record::{PinnedRecord, Record};
 use crate::value_log::Deletion;
 use crate::value_log::deletions::DeletionQuery;
 
-/// Maximum memory of the deleted keys in a [`Snapshot`].
-const DELETED_BYTES_MAX: usize = 4 << 20;
-/// The memory of such a key, besides its name.
-const DELETED_KEY_BYTES: usize = 64;
+/// Returns the number of keys from which a count of the past is cached.
+fn cached_count_min() -> u64 {
+    if crate::has_small_sizes() { 4 } else { 1000 }
+}
 
 /// A request for one page of keys. Internal keys are never listed or counted.
 #[derive(Debug, Clone)]
@@ -146,9 +149,8 @@ pub(super) struct Snapshot<'a> {
     state: &'a State,
     revision: u64,
     range: KeyRange,
-    /// The keys that have been deleted since, in order, with the addresses of their deletions. `None`
-    /// if the tombstones in memory have them all.
-    deleted: Option<Vec<(Key, u64)>>,
+    /// The evicted deletions of the range. `None` if the tombstones in memory have all that it needs.
+    window: Option<Arc<Window>>,
 }
 
 /// Returns the query for the keys in `range` that have been deleted since `revision`, unless the
@@ -173,9 +175,11 @@ impl<'a> Snapshot<'a> {
         reverse: bool,
     ) -> impl Iterator<Item = io::Result<Self>> {
         let mut rest = Some(range);
+        let mut keys_max = keys_max.max(1);
         std::iter::from_fn(move || {
             let range = rest.take()?;
-            let part = Self::first_part(state, &range, revision, keys_max.max(1), reverse);
+            let part = Self::first_part(state, &range, revision, keys_max, reverse);
+            keys_max = keys_max.saturating_mul(2);
             if let Ok(Self { range: covered, .. }) = &part
                 && *covered != range
             {
@@ -195,30 +199,21 @@ impl<'a> Snapshot<'a> {
         keys_max: usize,
         reverse: bool,
     ) -> io::Result<Self> {
-        let mut covered = range.clone();
-        let Some(query) = evicted_deletions(state, range, revision) else {
-            return Ok(Self { state, revision, range: covered, deleted: None });
+        let window = match evicted_deletions(state, range, revision) {
+            Some(_) => Some(state.history.window(range, revision, keys_max, reverse)?),
+            None => None,
         };
-        let bytes_max = if crate::has_small_sizes() { 4096 } else { DELETED_BYTES_MAX };
-        let (mut deleted, mut bytes) = (Vec::new(), 0);
-        state.history.visit_deletions(DeletionQuery { reverse, ..query }, |deletion, range| {
-            if !deletion.key.is_internal() {
-                bytes += DELETED_KEY_BYTES + deletion.key.len();
-                deleted.push((deletion.key, deletion.address));
-            }
-            // Keep the first half, and narrow the range so that later blocks are skipped.
-            let kept = deleted.len() / 2;
-            if kept >= keys_max || kept > 0 && bytes > bytes_max {
-                deleted.sort_unstable_by(|a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
-                let (surplus, _) = &deleted[kept];
-                covered = if reverse { range.after(surplus) } else { range.before(surplus) };
-                range.clone_from(&covered);
-                deleted.truncate(kept);
-                bytes = deleted.iter().map(|(key, _)| DELETED_KEY_BYTES + key.len()).sum();
-            }
-        })?;
-        deleted.sort_unstable();
-        Ok(Self { state, revision, range: covered, deleted: Some(deleted) })
+        let mut covered =
+            window.as_ref().map_or_else(|| range.clone(), |it| it.range.intersect(range));
+        if revision < state.revision() && keys_max < usize::MAX && !range.is_single() {
+            // Either of these may have many keys that did not exist at the revision. The search for its
+            // next key would otherwise pass over all of them, for each page.
+            let current = state.client_keys(&covered).map(Record::key);
+            covered = first_keys(&covered, current, keys_max, reverse);
+            let deleted = state.history.tombstones(&covered).map(|((key, _), _)| &**key);
+            covered = first_keys(&covered, deleted, keys_max, reverse);
+        }
+        Ok(Self { state, revision, range: covered, window })
     }
 
     /// Returns the keys, without the internal ones.
@@ -232,7 +227,23 @@ impl<'a> Snapshot<'a> {
             return self.state.count_client_keys(range);
         }
         let deleted = deleted_keys(self, range, false).count();
-        count_surviving(self.state, range, self.revision) + deleted as u64
+        let evicted = self.window.as_ref().map_or(0, |window| window.keys_in(range).len());
+        count_surviving(self.state, range, self.revision) + (deleted + evicted) as u64
+    }
+}
+
+/// Returns the part of `range` that ends with the key at `position` among `keys`, in list order.
+fn first_keys<'a>(
+    range: &KeyRange,
+    mut keys: impl DoubleEndedIterator<Item = &'a [u8]>,
+    position: usize,
+    reverse: bool,
+) -> KeyRange {
+    let last = if reverse { keys.nth_back(position) } else { keys.nth(position) };
+    match last.map(KeyRange::single) {
+        Some(last) if reverse => KeyRange { start: last.start, end: range.end.clone() },
+        Some(last) => KeyRange { start: range.start.clone(), end: last.end },
+        None => range.clone(),
     }
 }
 
@@ -316,8 +327,42 @@ fn seek_offset(
 
 /// Counts the keys that were in `range` at `revision`, without the internal ones.
 pub(super) fn count_at(state: &State, range: &KeyRange, revision: u64) -> io::Result<u64> {
+    if revision == state.revision() || range.is_single() || range.is_empty() {
+        return count_all(state, range, revision);
+    }
+    let cache = &state.history.past_reads;
+    let previous = cache.enclosing_count(revision, range);
+    let keys = match &previous {
+        // The range of an etcd client's next page lacks only the keys of its last one.
+        Some(previous) => previous.keys - count_difference(state, previous, range)?,
+        None => count_all(state, range, revision)?,
+    };
+    if keys >= cached_count_min() {
+        let count = Count { revision, range: range.clone(), keys };
+        cache.add_count(count, previous.as_ref().map(|previous| &previous.range));
+    }
+    Ok(keys)
+}
+
+/// Counts the keys of `outer` that are not in `inner`, which shares one of its bounds.
+fn count_difference(state: &State, outer: &Count, inner: &KeyRange) -> io::Result<u64> {
+    let difference = match &inner.end {
+        Some(end) if inner.start == outer.range.start => {
+            KeyRange { start: end.clone(), end: outer.range.end.clone() }
+        }
+        _ => outer.range.before(&inner.start),
+    };
+    if difference.is_empty() {
+        return Ok(0);
+    }
+    let parts = Snapshot::parts(state, difference, outer.revision, usize::MAX, false);
+    parts.map(|part| part.map(|part| part.count(&part.range))).sum()
+}
+
+/// Like [`count_at`], without the cache.
+fn count_all(state: &State, range: &KeyRange, revision: u64) -> io::Result<u64> {
     let Some(query) = evicted_deletions(state, range, revision) else {
-        return Ok(Snapshot { state, revision, range: range.clone(), deleted: None }.count(range));
+        return Ok(Snapshot { state, revision, range: range.clone(), window: None }.count(range));
     };
     let mut count = count_surviving(state, range, revision);
     let add =
@@ -423,8 +468,8 @@ fn keys_at<'a>(
     rollup: Option<&'a Rollup>,
 ) -> Keys<'a> {
     let Snapshot { state, revision, .. } = *snapshot;
-    // Each sequence seeks by itself. Restarting both at every common prefix would rescan the
-    // entries that the other one has already filtered out.
+    // Each sequence seeks by itself. Restarting all at every common prefix would rescan the
+    // entries that another one has already filtered out.
     let surviving = one_key_per_prefix(range, reverse, rollup, move |range| {
         surviving_keys(state, range, revision, reverse)
     });
@@ -434,20 +479,35 @@ fn keys_at<'a>(
     let deleted = one_key_per_prefix(range, reverse, rollup, move |range| {
         deleted_keys(snapshot, range, reverse)
     });
+    let keys = merge(surviving, deleted, reverse, rollup);
+    let Some(window) = snapshot.window.as_deref() else { return keys };
+    let evicted = one_key_per_prefix(range, reverse, rollup, move |range| {
+        evicted_keys(window, range, reverse)
+    });
+    merge(keys, evicted, reverse, rollup)
+}
+
+/// Merges two sequences that are in list order.
+fn merge<'a>(
+    first: Keys<'a>,
+    second: Keys<'a>,
+    reverse: bool,
+    rollup: Option<&'a Rollup>,
+) -> Keys<'a> {
     let name = move |key: &'a [u8]| rollup.and_then(|r| r.common_prefix(key)).unwrap_or(key);
-    let (mut surviving, mut deleted) = (surviving.peekable(), deleted.peekable());
+    let (mut first, mut second) = (first.peekable(), second.peekable());
     Box::new(std::iter::from_fn(move || {
-        let order = match (surviving.peek(), deleted.peek()) {
+        let order = match (first.peek(), second.peek()) {
             (Some(&(a, _)), Some(&(b, _))) if reverse => name(b).cmp(name(a)),
             (Some(&(a, _)), Some(&(b, _))) => name(a).cmp(name(b)),
             (None, _) => Ordering::Greater,
             (_, None) => Ordering::Less,
         };
         match order {
-            Ordering::Less => surviving.next(),
-            Ordering::Greater => deleted.next(),
+            Ordering::Less => first.next(),
+            Ordering::Greater => second.next(),
             // The lifetimes of a key do not overlap, so this is a common prefix.
-            Ordering::Equal => deleted.next().and(surviving.next()),
+            Ordering::Equal => second.next().and(first.next()),
         }
     }))
 }
@@ -474,23 +534,25 @@ fn surviving_keys<'a>(
     ordered(surviving, reverse)
 }
 
-/// Returns the keys in `range` that existed at `revision` and have been deleted since.
+/// Returns the keys in `range` that existed at `revision`, and whose deletions are in memory.
 fn deleted_keys<'a>(snapshot: &'a Snapshot<'_>, range: &KeyRange, reverse: bool) -> Keys<'a> {
     let Snapshot { state, revision, .. } = *snapshot;
-    if let Some(deleted) = &snapshot.deleted {
-        let rest = &deleted[deleted.partition_point(|(key, _)| *key < range.start)..];
-        let inside = &rest[..rest.partition_point(|(key, _)| range.contains(key))];
-        let sources = inside.iter().map(|(key, address)| (&**key, Source::History(*address)));
-        return ordered(sources, reverse);
-    }
+    let evicted_revision = snapshot.window.as_ref().map_or(0, |window| window.evicted_revision);
     let [low, high] = range.without_internal_keys().map(|part| state.history.tombstones(&part));
     let deleted = low
         .chain(high)
         .filter(move |((_, deleted_at), tombstone)| {
-            (tombstone.created_revision..*deleted_at).contains(&revision)
+            *deleted_at > evicted_revision
+                && (tombstone.created_revision..*deleted_at).contains(&revision)
         })
         .map(|((key, _), tombstone)| (&**key, Source::History(tombstone.address)));
     ordered(deleted, reverse)
+}
+
+/// Like [`deleted_keys`], for the deletions that have been evicted.
+fn evicted_keys<'a>(window: &'a Window, range: &KeyRange, reverse: bool) -> Keys<'a> {
+    let keys = window.keys_in(range).iter();
+    ordered(keys.map(|(key, address)| (&**key, Source::History(*address))), reverse)
 }
 
 /// Returns the keys that `scan` finds in `range`, skipping all but the first of each common prefix.
@@ -648,6 +710,25 @@ mod tests {
                 let (revision, keys) = revisions.choose(rng).unwrap();
                 check_listing(rng, &state, *revision, keys);
             }
+        }
+    }
+
+    #[test]
+    fn a_page_of_the_past_does_not_pass_over_all_later_keys() {
+        let key = |number: usize| format!("k/{number:03}");
+        let mut state = state_after((0..300).map(|number| put(&key(number), b"")));
+        let revision = state.revision();
+        for number in 0..300 {
+            apply_next(&mut state, txn_of([TxnOp::Delete { key: key(number).into() }]));
+            apply_next(&mut state, put(&key(number), b""));
+        }
+        for reverse in [false, true] {
+            let mut parts = Snapshot::parts(&state, KeyRange::all(), revision, 10, reverse);
+            let part = parts.next().unwrap().unwrap();
+            assert_eq!(
+                (part.keys(reverse).count(), state.count_client_keys(&part.range)),
+                (11, 11)
+            );
         }
     }
 

@@ -10,6 +10,7 @@
 use std::borrow::Cow;
 use std::io;
 use std::ops::Bound;
+use std::sync::Arc;
 
 use hearthdb_io::codec;
 use hearthdb_io::storage_error::corruption;
@@ -20,6 +21,7 @@ use crate::command::key::{Key, KeyRange};
 use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
 use crate::state::indexes::writes::IndexedRows;
 use crate::state::memory;
+use crate::state::past_reads::{PastReads, Window};
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
 use crate::state::terms::Terms;
 use crate::state::value_reads::ValueReads;
@@ -30,6 +32,12 @@ use crate::value_log::{Deletion, ValueLog, ValueRef};
 /// Capacity of the buffers in [`Changes`] that is retained after a large command.
 const RETAINED_BYTES: usize = 2 << 20;
 const RETAINED_CHANGES: usize = 8192;
+/// A [`Window`] may take this much memory, or that of the tombstones divided by [`WINDOW_DIVISOR`]. A node
+/// that can hold more keys then needs no more windows to list them.
+const WINDOW_BYTES_MIN: usize = 2 << 20;
+const WINDOW_DIVISOR: u64 = 4;
+/// A window that continues another has this many times its keys, up to the limit of its memory.
+const WINDOW_GROWTH: usize = 16;
 /// Maximum size of an encoded removal without its key, content type and value.
 const REMOVAL_OVERHEAD_BYTES: usize = 96;
 /// Size of the encoded changes at which a removal starts a new chunk. It is just below one of the
@@ -54,6 +62,9 @@ pub struct History {
     pub deletions: OrdMap<(Key, u64), Tombstone>,
     /// Estimated memory of `deletions`, in bytes.
     pub tombstone_bytes: u64,
+    /// The limit of the latest [`History::evict`].
+    resident_bytes_max: u64,
+    pub(crate) past_reads: Arc<PastReads>,
 }
 
 /// The record of a deleted key, which historical reads need in order to find the key.
@@ -86,6 +97,8 @@ impl History {
             log,
             deletions: OrdMap::new(),
             tombstone_bytes: 0,
+            resident_bytes_max: 0,
+            past_reads: Arc::default(),
         };
         deletions.into_iter().for_each(|deletion| history.add_deletion(deletion));
         history
@@ -105,6 +118,7 @@ impl History {
     /// `bytes_max` of memory. Their tombstones are then obsolete.
     pub fn evict(&mut self, bytes_max: u64) {
         self.evicted_revision = self.evicted_revision.max(self.log.evict(bytes_max));
+        self.resident_bytes_max = bytes_max;
     }
 
     /// Returns the revision up to which tombstones are not needed.
@@ -138,19 +152,7 @@ impl History {
         mut query: DeletionQuery,
         mut visit: impl FnMut(Deletion, &mut KeyRange),
     ) -> io::Result<()> {
-        let (first_revision, last_revision) = query.revisions.clone().into_inner();
-        let lost_revision = self.log.lost_revision();
-        if first_revision <= lost_revision {
-            return Err(corruption(format!("deletions up to revision {lost_revision} are lost")));
-        }
-        let evicted = first_revision..=self.evicted_revision;
-        let segments = self.log.segments().iter();
-        for segment in segments.filter(|segment| evicted.contains(&segment.last_revision())) {
-            segment.visit_deletions(&mut query, &mut visit)?;
-            if segment.last_revision() >= last_revision {
-                break;
-            }
-        }
+        self.visit_evicted_deletions(&mut query, &mut visit)?;
         for (id @ (key, revision), tombstone) in self.tombstones(&query.range) {
             if *revision > self.evicted_revision
                 && query.selects(key, tombstone.created_revision, *revision)
@@ -159,6 +161,95 @@ impl History {
             }
         }
         Ok(())
+    }
+
+    fn visit_evicted_deletions(
+        &self,
+        query: &mut DeletionQuery,
+        visit: &mut impl FnMut(Deletion, &mut KeyRange),
+    ) -> io::Result<()> {
+        let (first_revision, last_revision) = query.revisions.clone().into_inner();
+        let lost_revision = self.log.lost_revision();
+        if first_revision <= lost_revision {
+            return Err(corruption(format!("deletions up to revision {lost_revision} are lost")));
+        }
+        let evicted = first_revision..=self.evicted_revision;
+        let segments = self.log.segments().iter();
+        for segment in segments.filter(|segment| evicted.contains(&segment.last_revision())) {
+            segment.visit_deletions(query, visit)?;
+            if segment.last_revision() >= last_revision {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a window that covers the beginning of `range`, which is its end if `reverse`. The caller
+    /// expects to read `keys_max` keys. Blocks and fails like [`History::visit_deletions`].
+    pub(crate) fn window(
+        &self,
+        range: &KeyRange,
+        revision: u64,
+        keys_max: usize,
+        reverse: bool,
+    ) -> io::Result<Arc<Window>> {
+        // A get has the filters of the blocks, and would only displace the windows of lists.
+        if range.is_single() || revision < self.log.lost_revision() {
+            return self.read_window(range, revision, keys_max, reverse).map(Arc::new);
+        }
+        let is_usable = |window: &Window| {
+            (window.revision, window.evicted_revision) == (revision, self.evicted_revision)
+        };
+        let cache = &self.past_reads;
+        if let Some(window) = cache.window(|it| is_usable(it) && it.begins(range, reverse)) {
+            return Ok(window);
+        }
+        let previous = cache.window(|it| is_usable(it) && it.precedes(range, reverse));
+        let keys_max = keys_max.max(previous.map_or(0, |it| WINDOW_GROWTH * it.keys.len()));
+        let window = Arc::new(self.read_window(range, revision, keys_max, reverse)?);
+        cache.add_window(Arc::clone(&window), 2 * self.window_bytes_max());
+        Ok(window)
+    }
+
+    fn window_bytes_max(&self) -> usize {
+        if crate::has_small_sizes() {
+            return 4096;
+        }
+        let share = usize::try_from(self.resident_bytes_max / WINDOW_DIVISOR);
+        share.unwrap_or(0).max(WINDOW_BYTES_MIN)
+    }
+
+    fn read_window(
+        &self,
+        range: &KeyRange,
+        revision: u64,
+        keys_max: usize,
+        reverse: bool,
+    ) -> io::Result<Window> {
+        let bytes_max = self.window_bytes_max();
+        let query = DeletionQuery::new(range.clone(), revision, revision + 1..=u64::MAX);
+        let mut query = DeletionQuery { reverse, ..query };
+        let mut keys = Vec::new();
+        let mut bytes = 0;
+        self.visit_evicted_deletions(&mut query, &mut |deletion, range| {
+            if !deletion.key.is_internal() {
+                bytes += Window::key_bytes(&deletion.key);
+                keys.push((deletion.key, deletion.address));
+            }
+            // Keep the first half, and narrow the range so that later blocks are skipped.
+            let kept = keys.len() / 2;
+            if kept >= keys_max || kept > 0 && bytes > bytes_max {
+                keys.select_nth_unstable_by(kept, |a, b| if reverse { b.cmp(a) } else { a.cmp(b) });
+                let (surplus, _) = &keys[kept];
+                *range = if reverse { range.after(surplus) } else { range.before(surplus) };
+                keys.truncate(kept);
+                bytes = keys.iter().map(|(key, _)| Window::key_bytes(key)).sum();
+            }
+        })?;
+        keys.sort_unstable();
+        keys.shrink_to_fit();
+        let evicted_revision = self.evicted_revision;
+        Ok(Window { revision, evicted_revision, range: query.range, keys, bytes })
     }
 
     /// Removes the tombstone of a key and revision, if it is obsolete. The caller may have found it in a

@@ -48,6 +48,7 @@ pub mod locks;
 pub mod memory;
 pub mod memory_growth;
 pub mod once;
+pub(crate) mod past_reads;
 pub mod policy;
 pub mod prefetch;
 pub mod query;

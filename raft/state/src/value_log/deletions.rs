@@ -159,6 +159,8 @@ impl ValueFile {
 
     /// Returns a verified block as an encoded list.
     fn read_block(&self, summary: &BlockSummary<'_>) -> io::Result<Vec<u8>> {
+        #[cfg(test)]
+        self.directory.counters.deletion_blocks.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let mut list = list_header(summary.count)?;
         let header_bytes = list.len();
         list.resize(header_bytes + summary.bytes, 0);

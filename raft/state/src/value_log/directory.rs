@@ -65,6 +65,8 @@ pub struct ValueCounters {
     pub cache_misses: AtomicU64,
     pub collected_bytes: AtomicU64,
     pub scrubbed_bytes: AtomicU64,
+    #[cfg(test)]
+    pub(super) deletion_blocks: AtomicU64,
 }
 
 #[derive(Clone)]

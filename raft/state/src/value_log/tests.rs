@@ -659,6 +659,55 @@ fn pages_of_an_evicted_revision_have_every_deleted_key() {
 }
 
 #[test]
+fn pages_of_an_evicted_revision_share_their_reads_of_random_deletions() {
+    use std::sync::atomic::Ordering;
+
+    let mut keys = Vec::from_iter((0..1000).map(|number| format!("k/{number:04}")));
+    keys.shuffle(&mut StdRng::seed_from_u64(seed()));
+    let blocks_per_pass = 4;
+    for reverse in [false, true] {
+        let disk = Disk::new();
+        let (mut state, revision) = state_with_evicted_deletions(&disk, &keys);
+        // As over the etcd API, each page counts the rest of the range.
+        let mut range = KeyRange::prefix("k/");
+        for listed in 0..1000 {
+            let rest = RangeRequest::new(range.clone());
+            let request =
+                RangeRequest { revision: Some(revision), reverse, limit: 1, count: true, ..rest };
+            let page = read_page(&state, &request).unwrap();
+            let key = format!("k/{:04}", if reverse { 999 - listed } else { listed });
+            assert_eq!(page.records[0].0.to_string_lossy(), key);
+            assert_eq!(page.count, Some(1000 - listed));
+            range = if reverse { range.before(&key) } else { range.after(&key) };
+            // A key that returns did not exist at the revision.
+            apply_next(&mut state, put(&keys[usize::try_from(listed).unwrap()], b"new"));
+        }
+        // A window has at least 29 of these keys.
+        let blocks = disk.directory.counters.deletion_blocks.load(Ordering::Relaxed);
+        assert!((1..=50 * blocks_per_pass).contains(&blocks), "{blocks} blocks were read");
+    }
+}
+
+#[test]
+fn a_cached_window_includes_later_deletions_and_evictions() {
+    let disk = Disk::new();
+    let keys = Vec::from_iter((0..20).map(|number| format!("k/{number:02}")));
+    let mut state = state_after(keys.iter().map(|key| put(key, b"v")));
+    let revision = Some(state.revision());
+    for (step, key) in keys.iter().rev().enumerate() {
+        apply_next(&mut state, Op::delete(key));
+        if step % 3 == 0 {
+            disk.persist(&mut state);
+            state.history.evict(0);
+        }
+        let request = RangeRequest { revision, count: true, ..RangeRequest::new(KeyRange::all()) };
+        let page = read_page(&state, &request).unwrap();
+        assert_eq!(Vec::from_iter(page.records.iter().map(|(key, _)| key.to_string_lossy())), keys);
+        assert_eq!(page.count, Some(20));
+    }
+}
+
+#[test]
 fn an_evicted_revision_is_read_in_parts_with_the_same_results() {
     use crate::command::query::{RangeQuery, SortKey};
     use crate::mvcc::query::{QueryLimits, read_query};
