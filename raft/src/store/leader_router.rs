@@ -174,11 +174,8 @@ impl LeaderRouter {
             Ok(other) => Err(ChangeError::OutcomeUnknown(format!(
                 "{member}: unexpected response: {other:?}"
             ))),
-            Err(CallError::NotSent(_)) => Err(ChangeError::NotLeader(None)),
-            Err(CallError::UnsupportedByPeer(_)) => {
-                let reason =
-                    format!("the leader {member} runs an earlier release. Upgrade it first");
-                Err(ChangeError::LevelTooLow(reason))
+            Err(CallError::NotSent(_) | CallError::UnsupportedByPeer(_)) => {
+                Err(ChangeError::NotLeader(None))
             }
             Err(CallError::NoResponse(reason)) => Err(ChangeError::OutcomeUnknown(reason)),
         }

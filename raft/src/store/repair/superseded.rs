@@ -233,7 +233,6 @@ impl ClusterPrecedence {
                 Ok((other, _)) => {
                     return Err(CallError::NoResponse(format!("unexpected response: {other:?}")));
                 }
-                Err(error @ CallError::UnsupportedByPeer(_)) => return Err(error),
                 Err(error) if Instant::now() >= deadline => return Err(error),
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }

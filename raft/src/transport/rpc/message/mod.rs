@@ -1,6 +1,7 @@
 //! The requests and responses of the peer protocol. The submodules have their payloads.
 //!
-//! Released layouts are frozen: a variant is encoded by its position, so new ones go at the end.
+//! Released layouts are frozen: a variant is encoded by its position, so new ones go at the end. A new
+//! request also needs its version in [`RequestV1::min_protocol_version`].
 
 mod bootstrap;
 mod election;
@@ -125,27 +126,27 @@ pub(crate) enum RequestV1<'a> {
     /// Requests the node's connectivity report.
     Connectivity,
     /// Tells a node of another cluster that it has the address of this member of the caller's. Sent on
-    /// the bootstrap channel, since protocol version 13.
+    /// the bootstrap channel.
     ClaimMember {
         name: &'a str,
     },
     /// Tells a member that `caller`, a node of an older cluster, has claimed a member. Sent on the
-    /// bootstrap channel, since protocol version 13.
+    /// bootstrap channel.
     Superseded {
         caller: &'a str,
     },
-    /// Asks whether the node's log contradicts the caller's. Since protocol version 13.
+    /// Asks whether the node's log contradicts the caller's.
     CompareLog(LogSampleV1),
-    /// Requests the paths of the node's `aside-*` directories. Since protocol version 13.
+    /// Requests the paths of the node's `aside-*` directories.
     AsideDirectories,
-    /// Requests the node's application, also on the bootstrap channel. Since protocol version 13.
+    /// Requests the node's application, also on the bootstrap channel.
     Application,
     /// Requests the current access policy, unless it has this digest. Sent on the bootstrap channel,
-    /// any number of times, since protocol version 13.
+    /// any number of times.
     Policy {
         known_digest: u64,
     },
-    /// A [`RequestV1::ClaimMember`] with the name of the caller's application. Since protocol version 14.
+    /// A [`RequestV1::ClaimMember`] with the name of the caller's application.
     ClaimApplicationMember {
         name: &'a str,
         application: &'a str,
@@ -166,39 +167,8 @@ impl RequestV1<'_> {
     /// Returns the first protocol version that supports this request.
     pub(crate) fn min_protocol_version(&self) -> u16 {
         match self {
-            Self::Vote(_)
-            | Self::PreVote(_)
-            | Self::Append(_)
-            | Self::TransferLeader { .. }
-            | Self::ReadIndex { .. }
-            | Self::Status
-            | Self::Write { .. }
-            | Self::SnapshotBegin { .. }
-            | Self::SnapshotManifest { .. }
-            | Self::SnapshotChunk { .. }
-            | Self::SnapshotEnd
-            | Self::Bootstrap(_)
-            | Self::CurrentVote
-            | Self::Clock
-            | Self::Change(_)
-            | Self::Join(_)
-            | Self::Admin { .. }
-            | Self::StateHash { .. }
-            | Self::StateDiffers { .. }
-            | Self::RenewSessions { .. }
-            | Self::SessionTimeLeft { .. }
-            | Self::WriteTraced { .. }
-            | Self::Capacity
-            | Self::FetchCheckpoint { .. }
-            | Self::Connectivity
-            | Self::ClaimMember { .. }
-            | Self::Superseded { .. }
-            | Self::CompareLog(_)
-            | Self::AsideDirectories
-            | Self::Application
-            | Self::Policy { .. }
-            | Self::ClaimApplicationMember { .. } => PROTOCOL_VERSION_MIN,
             Self::CapacityV2 | Self::WriteTracedV2 { .. } => 17,
+            _ => PROTOCOL_VERSION_MIN,
         }
     }
 }
