@@ -47,7 +47,7 @@ async fn survives_fuzzed_frames() {
 }
 
 #[tokio::test]
-async fn rejects_outdated_peer_with_migration_advice() {
+async fn rejects_outdated_peer_and_names_the_remedy() {
     let cluster = start_cluster(Options::new(1)).await;
     let (node, cluster_id) = (cluster.node(0), cluster_id(&cluster.node(0).client).await.unwrap());
     for channel in CHANNELS {
@@ -62,7 +62,7 @@ async fn rejects_outdated_peer_with_migration_advice() {
             "{channel:?}: {rejection:?}"
         );
     }
-    for text in ["versions 2 to 6", "hearth backup restore"] {
+    for text in ["versions 2 to 6", "stop every member"] {
         wait_for_text(&node.log, text).await;
     }
 }

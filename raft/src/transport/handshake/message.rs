@@ -14,23 +14,16 @@
 use std::fmt;
 use std::time::Duration;
 
-use hearthdb_io::codec::MIGRATION_ADVICE;
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_storage::disk::data_dir::Identity;
 use serde::{Deserialize, Serialize};
 
 use crate::transport::frame::FRAME_BYTES_MAX;
 
-/// The protocol version of release 0.2.0. Lower ones belonged to unreleased builds.
-const FIRST_RELEASED_VERSION: u16 = 10;
 /// The oldest supported peer protocol version, which is that of the previous release.
 pub(crate) const PROTOCOL_VERSION_MIN: u16 = 16;
 /// Peer protocol versions that this build supports.
 pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=17;
-
-/// The remedy for a peer that is older than the previous release.
-const UPGRADE_ADVICE: &str = "A rolling upgrade needs Hearth 0.7.0. From an earlier release, stop \
-    every member, and start them all with this version";
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,7 +104,7 @@ impl HandshakeV1 {
     /// Returns the handshake as release 0.2.0 sent it.
     #[cfg(test)]
     pub(crate) fn of_first_release(self) -> Self {
-        Self { version_min: FIRST_RELEASED_VERSION, version_max: FIRST_RELEASED_VERSION, ..self }
+        Self { version_min: 10, version_max: 10, ..self }
     }
 
     /// Returns the negotiated protocol version. Valid only if the handshake was accepted.
@@ -251,11 +244,10 @@ pub enum HandshakeRejection {
 /// this node.
 fn version_mismatch(peer_min: u16, peer_max: u16) -> String {
     let (own_min, own_max) = PROTOCOL_VERSIONS.into_inner();
-    let is_earlier_release = (FIRST_RELEASED_VERSION..own_min).contains(&peer_max);
-    let advice = if is_earlier_release { UPGRADE_ADVICE } else { MIGRATION_ADVICE };
     format!(
         "the peer supports protocol versions {peer_min} to {peer_max} and this node {own_min} to \
-         {own_max}, so they cannot run in one cluster. {advice}"
+         {own_max}, so they cannot run in one cluster. A rolling upgrade cannot skip a release: \
+         stop every member, and start them all with the newer version"
     )
 }
 
@@ -376,22 +368,9 @@ mod tests {
     }
 
     #[test]
-    fn rejection_by_outdated_peer_suggests_backup_and_restore() {
-        // As sent by commit 5c7bca9.
-        let response =
-            codec::decode("handshake response", &[1, 1, 0, 0, 0, 1, 0, 0, 0, 2, 0, 6, 0]).unwrap();
-        let HandshakeResponseV1::Rejected(rejection) = response else { panic!("{response:?}") };
-        let message = rejection.to_string();
-        assert!(
-            message.contains("versions 2 to 6") && message.contains("hearth backup restore"),
-            "{message}"
-        );
-    }
-
-    #[test]
-    fn mismatch_with_an_earlier_release_names_the_remedy() {
-        // The versions of release 0.6.0.
-        assert!(version_mismatch(13, 14).ends_with(UPGRADE_ADVICE));
+    fn a_mismatch_names_the_versions_and_the_remedy() {
+        let message = version_mismatch(13, 14);
+        assert!(message.contains("13 to 14") && message.contains("stop every member"), "{message}");
     }
 
     /// Every future version must be able to decode these bytes.
