@@ -13,7 +13,7 @@ use crate::config::options::{self, NodeOptions};
 use crate::config::program::Program;
 use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Source;
-use crate::config::{help, otel, removed, resolve, values, variables};
+use crate::config::{help, otel, resolve, values, variables};
 use crate::dev::options::DevOptions;
 use crate::node::recovery::bootstrap::BootstrapOptions;
 use crate::node::recovery::recover::RecoverOptions;
@@ -187,7 +187,6 @@ fn parse_action(
         None => {
             let cli =
                 Cli::from_arg_matches(&matches).map_err(|error| clap_error(&error, &sources))?;
-            removed::check_variables(&program.keys(), env_value).map_err(ConfigError)?;
             let is_store_only = cli.settings.store_only
                 || env_value("HEARTH_STORE_ONLY".as_ref())
                     .is_some_and(|text| values::parse_bool(&text.to_string_lossy()) == Ok(true));

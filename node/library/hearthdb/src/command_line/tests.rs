@@ -436,20 +436,6 @@ fn reachable_node_bootstraps_only_with_initial_cluster() {
 }
 
 #[test]
-fn removed_setting_is_an_error_in_every_form() {
-    let file = file("[cluster]\nauto_promote = false");
-    let path = file.path().to_str().unwrap();
-    let variable = "HEARTH_CLUSTER_AUTO_PROMOTE";
-    for (error, name) in [
-        (parse_error(&[], &["--cluster-auto-promote=false"]), "--cluster-auto-promote"),
-        (parse_error(&[(variable, "false")], &[]), variable),
-        (parse_error(&[], &["--config", path]), "line 2: cluster.auto_promote"),
-    ] {
-        assert!(error.contains(&format!("{name}: this setting no longer exists")), "{error}");
-    }
-}
-
-#[test]
 fn printed_config_round_trips() {
     let args = [
         "--name=n2",

@@ -4,8 +4,8 @@ use std::error::Error as _;
 
 use clap::error::{ContextKind, ErrorKind};
 
+use crate::config::etcd_flags;
 use crate::config::sources::Sources;
-use crate::config::{etcd_flags, removed};
 
 /// An invalid flag, variable, key or value. The message is a single line for the user.
 #[derive(Debug, thiserror::Error)]
@@ -38,9 +38,7 @@ pub(crate) fn clap_error(error: &clap::Error, sources: &Sources) -> ConfigError 
         (ErrorKind::MissingRequiredArgument, _) => format!("{argument} is required"),
         (ErrorKind::TooManyValues, Some(value)) => format!("{name} takes no value, got {value:?}"),
         (ErrorKind::UnknownArgument, _) => {
-            let id = flag.trim_start_matches('-').replace('-', "_");
-            let advice = removed::advice(&id).or_else(|| etcd_flags::advice(&argument));
-            match (advice, context(ContextKind::SuggestedArg)) {
+            match (etcd_flags::advice(&argument), context(ContextKind::SuggestedArg)) {
                 (Some(advice), _) => format!("unexpected argument {argument}: {advice}"),
                 (None, Some(similar)) => {
                     format!("unexpected argument {argument}; did you mean {similar}?")

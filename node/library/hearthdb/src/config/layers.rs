@@ -9,7 +9,7 @@ use crate::config::error::ConfigError;
 use crate::config::file::{self, Entry};
 use crate::config::program::Program;
 use crate::config::sources::{Source, Sources, documented_name};
-use crate::config::{removed, values};
+use crate::config::values;
 
 /// Generates flags for the `keys` that are set in the environment or in the file's `entries` but
 /// have no source yet. Records the source of each key.
@@ -86,17 +86,13 @@ pub(crate) fn read_config_file(
     Ok(entries)
 }
 
-/// Returns the key with the field name `id`. The error suggests a similar one, or says that it was
-/// removed.
+/// Returns the key with the field name `id`. The error suggests a similar one.
 pub(super) fn find_key<'a>(
     keys: &'a clap::Command,
     id: &str,
     tables: &[&str],
 ) -> Result<&'a Arg, String> {
     keys.get_arguments().find(|arg| arg.get_id() == id).ok_or_else(|| {
-        if let Some(advice) = removed::advice(id) {
-            return format!("{}: {advice}", documented_name(id, tables));
-        }
         let suggestion = file::closest_key(id, keys)
             .map(|id| format!("; did you mean {}?", documented_name(id, tables)));
         format!("unknown key {}{}", documented_name(id, tables), suggestion.unwrap_or_default())

@@ -7,7 +7,6 @@
 //! Variables and file entries are converted to flags and passed to the same parser, so each key has
 //! one name, one validation and one help text. Errors name the source of the value: the flag, the
 //! variable or the line in the file. Unknown keys are errors, and unknown variables are warnings.
-//! A [`removed`] setting is an error in every form.
 //!
 //! The command line and [`builder::Config`] both pass their values through [`layers`], and then
 //! [`resolve`] them into [`options::NodeOptions`].
@@ -27,7 +26,6 @@ pub(crate) mod options;
 pub(crate) mod otel;
 mod print;
 pub(crate) mod program;
-pub(crate) mod removed;
 pub(crate) mod resolve;
 pub(crate) mod settings;
 pub(crate) mod sources;
