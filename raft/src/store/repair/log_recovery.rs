@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep};
 use crate::consensus::election_gate::{ElectionBlocker, ElectionGate};
 use crate::consensus::state_machine::StateHandle;
 use crate::consensus::state_machine::no_state;
-use crate::store::repair::refusal::allow_downgrade;
 
 /// Interval between syncs of the metadata, and so its maximum age after a power loss.
 const METADATA_SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,7 +57,6 @@ pub(crate) async fn await_refill(
         checkpoints.record_repair("log");
     }
     let removed = blocking(move || {
-        allow_downgrade(&data_dir)?;
         log.remove_damaged_segments(|| {
             SpareFiles::new(&data_dir).save_from_log(&log, &*state.view().ok_or_else(no_state)?)
         })

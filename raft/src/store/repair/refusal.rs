@@ -9,11 +9,9 @@
 //!
 //! The node writes a marker, exits, and refuses to start while the marker exists.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hearthdb_io::fs;
 use hearthdb_io::storage_error::corruption;
 use hearthdb_storage::disk::data_dir::REFUSAL_FILE;
 use hearthdb_storage::disk::marker;
@@ -31,10 +29,11 @@ const COPY_MAGIC: &[u8; 8] = b"HEARTHY\x01";
 /// Returns [`OpenError::Corrupt`] for a log regression, [`OpenError::RefusedCopy`] for a copy, or an
 /// error if the marker cannot be read.
 pub(crate) fn check_marker(data_dir: &Path) -> Result<(), OpenError> {
-    if is_downgrade_guard(data_dir) {
+    let path = data_dir.join(REFUSAL_FILE);
+    // Release 0.4.0 leaves an empty file beside a salvaged log.
+    if path.metadata().is_ok_and(|file| file.len() == 0) {
         return Ok(());
     }
-    let path = data_dir.join(REFUSAL_FILE);
     if let Ok(Some([by])) = marker::read(&path, COPY_MAGIC) {
         return Err(to_error(data_dir, Refusal::Copy { by }));
     }
@@ -53,19 +52,6 @@ pub(crate) async fn write_marker(data_dir: &Path, refusal: Refusal) {
     if let Err(error) = run_blocking(move || marker::write(&path, magic, [by])).await {
         tracing::warn!(%error, "failed to mark the data directory as refused");
     }
-}
-
-/// Removes the empty marker with which release 0.4.0 keeps 0.3.0 from using a salvaged log. Blocks
-/// on disk I/O.
-pub(crate) fn allow_downgrade(data_dir: &Path) -> io::Result<()> {
-    if is_downgrade_guard(data_dir) {
-        fs::remove_file(data_dir.join(REFUSAL_FILE))?;
-    }
-    Ok(())
-}
-
-fn is_downgrade_guard(data_dir: &Path) -> bool {
-    data_dir.join(REFUSAL_FILE).metadata().is_ok_and(|file| file.len() == 0)
 }
 
 /// Waits until another member refuses this node, then writes the marker and fails the node.
@@ -101,7 +87,6 @@ mod tests {
         marker::write_atomically(&dir.path().join(REFUSAL_FILE), &[]).unwrap();
         check_marker(dir.path()).unwrap();
         marker::write(&dir.path().join(REFUSAL_FILE), REGRESSION_MAGIC, [3]).unwrap();
-        allow_downgrade(dir.path()).unwrap();
         let message = check_marker(dir.path()).unwrap_err().to_string();
         assert!(message.contains("member with ID 3") && message.contains("--rejoin"), "{message}");
     }
