@@ -14,7 +14,7 @@ use hearthdb_store::backend::{
 };
 use tokio::task::JoinSet;
 
-use super::read_set::{detect_imports, has_revision, is_unchanged};
+use super::read_set::{has_revision, is_unchanged};
 use super::snapshot::Snapshot;
 use super::{Code, Error, RemoteStore, Result, catalog, parse_key, to_range};
 use crate::retry::queues::Turn;
@@ -92,7 +92,6 @@ impl Attempt for RemoteAttempt {
             let catalog = commit.catalog.take();
             let reported_revision = commit.revision.take();
             let mut txn = self.to_txn(commit, revision);
-            detect_imports(&mut txn.conditions, revision);
             txn.conditions.extend(catalog.as_deref().map(catalog::condition));
             let sequenced = SequencedKey::acquire();
             let idempotency_key = parse_key(sequenced.as_str())?;

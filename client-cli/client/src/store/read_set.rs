@@ -72,7 +72,6 @@ impl ReadSet {
             bytes += added_bytes;
         }
         requests.push(request);
-        requests.iter_mut().for_each(|request| detect_imports(request, revision));
         Some(requests)
     }
 }
@@ -91,14 +90,4 @@ pub(super) fn is_unchanged(range: KeyRange, revision: u64, count: u64) -> Condit
     let Range { prefix, start, end } = to_range(range);
     let unchanged = Some(Unchanged { index, prefix, start, end, revision, count });
     Condition { unchanged, ..Condition::default() }
-}
-
-/// Makes `conditions` fail after an import, which may give a key another value with the same revision.
-/// A condition on any range does that, so one of the keys read at `revision` becomes a range.
-pub(super) fn detect_imports(conditions: &mut [Condition], revision: u64) {
-    if let Some(condition) = conditions.iter_mut().find(|it| it.revision > Some(0)) {
-        let (start, end) = (condition.key.clone(), Some(format!("{}\0", condition.key)));
-        let range = KeyRange { index: None, prefix: String::new(), start, end };
-        *condition = is_unchanged(range, revision, 1);
-    }
 }

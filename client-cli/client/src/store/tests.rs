@@ -124,14 +124,7 @@ fn only_existing_keys_are_validated_after_the_page() {
             reads.record_key(format!("{number:key_bytes$}"), (number < existing).then_some(1));
         }
         let requests = reads.to_requests(7);
-        assert!(
-            requests
-                .iter()
-                .flatten()
-                .skip(1)
-                .flat_map(|it| &it[1..])
-                .all(|it| it.revision == Some(1))
-        );
+        assert!(requests.iter().flatten().skip(1).flatten().all(|it| it.revision == Some(1)));
         assert_eq!(requests.map(|it| it.iter().map(Vec::len).collect()), expected);
     }
 }

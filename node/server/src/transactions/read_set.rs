@@ -30,10 +30,6 @@ pub(super) fn to_conditions(
     for (key, revision) in reads.keys {
         if let Some(value) = pending.and_then(|pending| pending.get(&key)) {
             pending_reads.insert(Key::from(key), value);
-        } else if conditions.is_empty() {
-            // An import may give a key another value with the same revision. A condition on any
-            // range detects that, so only the first key needs one.
-            conditions.push(is_unchanged(view, KeyRange::single(key)));
         } else {
             conditions.push(Condition { key: key.into(), predicate: has_revision(revision) });
         }
@@ -72,9 +68,7 @@ fn is_unchanged(view: &State, range: KeyRange) -> Condition {
 
 /// Returns whether `reads` of the view at `revision` have the same results in the later `view`.
 pub(super) fn is_unchanged_in(view: &State, reads: &ReadSet, revision: u64) -> bool {
-    // An import may give a key another value with the same revision, but it compacts the history.
-    view.compacted_revision() <= revision
-        && reads.keys.iter().all(|(key, read)| view.get(key).map(|it| it.revision) == *read)
+    reads.keys.iter().all(|(key, read)| view.get(key).map(|it| it.revision) == *read)
         && reads.ranges.iter().all(|(read, count)| match &read.index {
             Some(index) => view.is_index_unchanged(index, &to_range(read), revision, *count),
             None => view.is_unchanged(&to_range(read), revision, *count),

@@ -2,8 +2,6 @@
 
 mod clock;
 mod faults;
-#[cfg(test)]
-mod import_tests;
 mod network;
 
 use std::fmt;
