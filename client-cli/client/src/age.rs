@@ -45,7 +45,7 @@ impl Client {
         self.read(query.with_optional("after", after).finish()).await
     }
 
-    /// Returns all lists at one revision, in one response. Needs nodes of 0.6.0 or later.
+    /// Returns all lists at one revision, in one response.
     pub async fn age_snapshot(&self, consistency: Consistency) -> Result<AgeSnapshot, Error> {
         self.read(consistency.add_to_query(Query::new("/ages")).finish()).await
     }

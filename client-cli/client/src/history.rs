@@ -57,7 +57,6 @@ impl Client {
     /// Returns a page of the transactions that changed `keys`, with up to
     /// [`page_keys_max`](ListOptions::page_keys_max) changes. It starts [`after`](ListOptions::after) a
     /// revision or the previous page's `next`, and ends with [`revision`](ListOptions::revision).
-    /// Needs nodes of 0.6.0 or later.
     pub async fn kv_changes(&self, keys: &ListOptions) -> Result<ChangePage, Error> {
         let query = select_period("/v1/changes", keys);
         self.read(query.with_optional("limit", keys.page_keys_max).finish()).await

@@ -110,7 +110,7 @@ impl LeaderMonitor {
     }
 }
 
-/// Returns the leader's limits, unless it is unreachable or of an earlier release.
+/// Returns the leader's limits, unless it is unreachable.
 async fn fetch_limits(store: &RaftStore) -> Option<EtcdLimits> {
     let (id, _) = store.status().leader?;
     let response =

@@ -36,12 +36,12 @@ function renderQuota(name, used, max) {
   return stat(name, `${Math.floor(100 * value)}%`, className, usage, bar);
 }
 
-/** Nodes of earlier releases omit some of these fields. */
+/** A node that is loading a snapshot has no history. */
 export const renderDataStats = ({ backup, history, quota }) => [
-  backup && renderBackup(backup),
+  renderBackup(backup),
   history && renderReach(history),
-  quota && renderQuota('Data quota', quota.data_bytes, quota.data_bytes_max),
-  quota && renderQuota('Memory quota', quota.memory_bytes, quota.memory_bytes_max),
+  renderQuota('Data quota', quota.data_bytes, quota.data_bytes_max),
+  renderQuota('Memory quota', quota.memory_bytes, quota.memory_bytes_max),
 ];
 
 export const listUnreadySearches = ({ search_indexes: indexes = [] }) =>

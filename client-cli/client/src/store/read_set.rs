@@ -7,7 +7,7 @@ use hearthdb_store::backend::{KeyRange, Page, PageRequest, Projection};
 use super::to_range;
 use crate::txn::{Condition, Range, Unchanged};
 
-/// Maximum number and size of the conditions in one request, which a node of 0.6.0 accepts too.
+/// Maximum number and size of the conditions in one request, which every feature level accepts.
 const CONDITIONS_MAX: usize = 1000;
 const CONDITIONS_BYTES_MAX: usize = 2 << 20;
 /// Maximum size of a byte of text in JSON.

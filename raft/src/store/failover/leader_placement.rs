@@ -81,7 +81,6 @@ impl LeaderPlacement {
             Ok(ResponseV1::Connectivity(report)) => {
                 self.peers.connectivity.record(id, report, sent_at.elapsed());
             }
-            // A member of an earlier release is missing from every report, so it favours no node.
             response => tracing::debug!(address, ?response, "failed to get a connectivity report"),
         }
         id

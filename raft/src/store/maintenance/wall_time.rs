@@ -31,7 +31,7 @@ pub(crate) fn encode_offset(offset_ms: Option<i64>) -> Result<Bytes, String> {
     Ok(Bytes::copy_from_slice(&offset_ms.to_le_bytes()))
 }
 
-/// Returns the offset of another member, if it responds in time and its release reports one.
+/// Returns the offset of another member, if it responds in time.
 pub(crate) async fn fetch_offset(router: &LeaderRouter, id: u64, member: &Member) -> Option<i64> {
     let response = router.query(id, member, TOPIC, &[], router.peers.timeout(QUERY_TIMEOUT)).await;
     Some(i64::from_le_bytes(*response.ok()?.first_chunk()?))

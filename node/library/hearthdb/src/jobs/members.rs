@@ -26,12 +26,11 @@ pub(crate) struct HealthReport {
     pub(super) is_set_up: bool,
     /// Only the status of the cluster reads this.
     pub(super) unready: Option<Unready>,
-    /// Whether it is not stopping. Release 0.6.0 does not report that.
+    /// Whether it is not stopping.
     pub(super) is_running: bool,
-    /// Whether it knows itself as a learner, and so claims precedence. Release 0.6.0 does not.
+    /// Whether it knows itself as a learner, and so claims precedence.
     pub(super) is_learner: bool,
-    /// The cluster clock when this process began to compete for jobs, if it does. Release 0.6.0 has the
-    /// ID of a session here, which counts as earlier.
+    /// The cluster clock when this process began to compete for jobs, if it does.
     #[serde(rename = "first_session")]
     pub(super) started_ms: Option<u64>,
     /// The locks of the singletons and queues that its release has.

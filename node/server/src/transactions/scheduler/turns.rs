@@ -5,7 +5,7 @@
 //! lease, so a node that fails delays the others only briefly. Nodes also tell each other which keys
 //! are busy.
 //!
-//! Both are hints that are kept in memory. A lost message, or a leader of an earlier release, causes
+//! Both are hints that are kept in memory. A lost message causes
 //! only conflicts.
 
 use std::future::pending;
@@ -21,7 +21,7 @@ use crate::transactions::scheduler::arbiter::{Arbiter, Holder, LEASE, Speed};
 use crate::transactions::scheduler::busy_keys::{self, BusyKeys};
 use crate::transactions::scheduler::round::SLOW_SLOT_TIME;
 
-/// The topic of the member RPC for turns and busy keys. Release 0.6.0 uses this name.
+/// The topic of the member RPC for turns and busy keys.
 pub const TOPIC: &str = "contention";
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a node stops renewing its turn, in case its application is blocked.
