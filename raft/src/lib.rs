@@ -96,4 +96,5 @@ pub use store::status::{
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use transport::handshake::message::HandshakeRejection;
+pub use transport::rpc::topic::{Encoding, Topic};
 pub use transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::limits::EtcdLimits;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
@@ -113,8 +112,6 @@ impl LeaderMonitor {
 /// Returns the leader's limits, unless it is unreachable.
 async fn fetch_limits(store: &RaftStore) -> Option<EtcdLimits> {
     let (id, _) = store.status().leader?;
-    let response =
-        store.query_member(id, ETCD_LIMITS_TOPIC, Bytes::new(), 4 * PROBE_INTERVAL).await;
-    let limits = response.and_then(|it| serde_json::from_slice(&it).map_err(|it| it.to_string()));
+    let limits = store.query_member(id, &ETCD_LIMITS_TOPIC, &(), 4 * PROBE_INTERVAL).await;
     limits.inspect_err(|error| tracing::debug!(error, "cannot request the etcd limits")).ok()
 }

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use hearthdb_etcd_api::proto::{
     EmptyResponse, Member, MemberAddRequest, MemberAddResponse, MemberListRequest,
@@ -83,8 +82,7 @@ async fn request_member_url(
     id: u64,
 ) -> Option<String> {
     let store = node.store.get()?;
-    let response = store.query_member(id, ETCD_URL_TOPIC, Bytes::new(), MEMBER_URL_TIMEOUT);
-    let response = response.await;
+    let response = store.query_member(id, &ETCD_URL_TOPIC, &(), MEMBER_URL_TIMEOUT).await;
     let mut urls = listener.member_urls.lock();
     let known =
         urls.entry(id).or_insert_with(|| MemberUrl { url: None, requested_at: Instant::now() });

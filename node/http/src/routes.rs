@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::Method;
-use bytes::Bytes;
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
 use hearthdb_state::state::policy::Action::{
     Administer, IssueToken, Lease, Monitor, Public, Read, Write,
@@ -116,20 +116,16 @@ fn console() -> Vec<Endpoint> {
     Vec::new()
 }
 
-/// Handles an RPC from another member.
-///
-/// # Errors
-/// Returns a message that describes the failure.
-pub async fn handle_member_request(
-    node: &Arc<NodeState>,
-    topic: &str,
-    request: &Bytes,
-) -> Result<Bytes, String> {
-    match topic {
-        rpc::TOPIC => rpc::handle_request(&node.diagnostics.recent_logs, request),
-        METRICS_TOPIC => node.encode_metrics().map(Into::into).map_err(|error| error.to_string()),
-        diagnose::TOPIC => diagnose::collect_local(node).await,
-        ETCD_URL_TOPIC => Ok(node.etcd_url.get().cloned().unwrap_or_default().into()),
-        _ => Err(format!("the node does not support RPC topic {topic:?}. Upgrade it")),
-    }
+/// Handles the RPCs that other members send on behalf of these endpoints.
+pub fn serve_members(node: &Arc<NodeState>, store: &RaftStore) {
+    node.serve(store, rpc::TOPIC, async |node, request| {
+        Ok(rpc::handle_request(&node.diagnostics.recent_logs, request))
+    });
+    node.serve(store, METRICS_TOPIC, async |node, ()| {
+        node.encode_metrics().map(Into::into).map_err(|error| error.to_string())
+    });
+    node.serve(store, diagnose::TOPIC, async |node, ()| diagnose::collect_local(&node).await);
+    node.serve(store, ETCD_URL_TOPIC, async |node, ()| {
+        Ok(node.etcd_url.get().cloned().unwrap_or_default().into())
+    });
 }

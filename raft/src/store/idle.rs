@@ -8,7 +8,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -17,10 +16,10 @@ use tokio::time::{Instant, sleep};
 use crate::consensus::state_machine::{StateHandle, latest_membership};
 use crate::store::RaftStore;
 use crate::store::leader_router::LeaderRouter;
+use crate::transport::rpc::topic::{Encoding, Topic};
 
-/// The topic whose response is one byte: 1 if the member is idle, or else 0. Since peer protocol
-/// version 17.
-pub(super) const TOPIC: &str = "raft/idle";
+/// Whether the member is idle. Release 0.7.0 does not know it.
+pub(super) const TOPIC: Topic<(), bool> = Topic::report("raft/idle", Encoding::RECORD);
 /// A node is idle once it has seen no request for this long.
 const IDLE_AFTER: Duration = Duration::from_millis(200);
 /// Minimum time between two polls.
@@ -52,13 +51,8 @@ impl IdleDetector {
         self.peers_idle_at.lock().is_some_and(|polled| polled.elapsed() < POLL_AGE_MAX)
     }
 
-    fn is_node_idle(&self) -> bool {
+    pub(super) fn is_node_idle(&self) -> bool {
         self.state.time_since_request() >= IDLE_AFTER
-    }
-
-    /// Returns the response to [`TOPIC`].
-    pub(super) fn respond(&self) -> Bytes {
-        Bytes::from(vec![u8::from(self.is_node_idle())])
     }
 
     /// Polls the other members whenever [`IdleDetector::is_idle`] has been called.
@@ -68,10 +62,10 @@ impl IdleDetector {
             let started = Instant::now();
             let membership = latest_membership(&self.router.raft);
             let others = membership.nodes().filter(|(id, _)| **id != self.router.peers.node_id);
-            let queries =
-                others.map(|(id, member)| self.router.query(*id, member, TOPIC, &[], POLL_AGE_MAX));
+            let queries = others
+                .map(|(id, member)| self.router.query(*id, member, &TOPIC, &(), POLL_AGE_MAX));
             let responses = join_all(Vec::from_iter(queries)).await;
-            let are_idle = responses.iter().all(|response| matches!(response.as_deref(), Ok([1])));
+            let are_idle = responses.iter().all(|response| *response == Ok(true));
             *self.peers_idle_at.lock() = are_idle.then_some(started);
             sleep(POLL_INTERVAL).await;
         }

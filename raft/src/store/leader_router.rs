@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hearthdb_monitoring::supervisor::essential;
 use hearthdb_monitoring::traces::{self, TraceContext};
 use hearthdb_state::command::Command;
@@ -30,6 +29,7 @@ use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{ApplicationV1, RequestV1, ResponseV1};
+use crate::transport::rpc::topic::Topic;
 
 /// Timeout for a member's status report.
 pub(super) const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
@@ -248,21 +248,16 @@ impl LeaderRouter {
     ///
     /// # Errors
     /// Returns a short description of the failure.
-    pub(super) async fn query(
+    pub(super) async fn query<Request, Response>(
         &self,
         id: u64,
         member: &Member,
-        topic: &str,
-        payload: &[u8],
+        topic: &Topic<Request, Response>,
+        request: &Request,
         timeout: Duration,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Response, String> {
         let link = self.peers.link(Channel::Admin, id, &member.peer);
-        match link.call(&RequestV1::Admin { topic, payload }, timeout).await {
-            Ok(ResponseV1::Admin(response)) => Ok(response),
-            Ok(ResponseV1::Failed(reason)) => Err(reason),
-            Ok(other) => Err(format!("unexpected response: {other:?}")),
-            Err(error) => Err(error.to_string()),
-        }
+        topic.call(&link, request, timeout).await.map_err(|error| error.to_string())?
     }
 
     /// Waits until a member stops responding.

@@ -30,12 +30,13 @@ use crate::store::status::RepairReport;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
 use crate::transport::rpc::link::CallError;
-use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::rpc::topic::{Encoding, Topic};
 
-/// The topic of a [`ReplicaRequestV1`]. The response is an `Option<Bytes>`.
-pub(super) const TOPIC: &str = "raft/replica";
-/// The topic whose response is a [`RepairReport`].
-pub(super) const REPORT_TOPIC: &str = "raft/repairs";
+/// The response is `None` if the member has no copy.
+pub(super) const TOPIC: Topic<ReplicaRequestV1, Option<Bytes>> =
+    Topic::new("raft/replica", Encoding::RECORD, Encoding::RECORD);
+pub(super) const REPORT_TOPIC: Topic<(), RepairReport> =
+    Topic::report("raft/repairs", Encoding::RECORD);
 /// Time for which a member is waited for, if it is slow or behind.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which a request is repeated to a member that is behind or cannot read its copy.
@@ -73,16 +74,12 @@ async fn fetch(
     reads: &BlockingPool,
     request: &ReplicaRequestV1,
 ) -> io::Result<Bytes> {
-    let payload = codec::encode("replica request", request)?;
     let membership = state.membership();
     let ask = async |id: u64, member: &Member| {
-        let response = if id == peers.node_id {
-            respond(state, reads, &payload).await?
-        } else {
-            let response = ask(peers, id, member, &payload).await;
-            response.map_err(|error| error.to_string())?
-        };
-        codec::decode::<Option<Bytes>>("replica response", &response).map_err(|it| it.to_string())
+        if id == peers.node_id {
+            return respond(state, reads, request.clone()).await;
+        }
+        ask(peers, id, member, request).await.map_err(|error| error.to_string())
     };
     let mut responses = FuturesUnordered::new();
     for (id, member) in membership.nodes() {
@@ -117,19 +114,22 @@ fn is_valid(request: &ReplicaRequestV1, response: &[u8]) -> bool {
     }
 }
 
-/// Returns one member's response to the encoded request `payload`.
-async fn ask(peers: &Peers, id: u64, member: &Member, payload: &[u8]) -> Result<Bytes, CallError> {
+/// Returns one member's response to `request`.
+async fn ask(
+    peers: &Peers,
+    id: u64,
+    member: &Member,
+    request: &ReplicaRequestV1,
+) -> Result<Option<Bytes>, CallError> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match call(peers, id, member, TOPIC, payload).await {
-            Ok(ResponseV1::Admin(response)) => return Ok(response),
+        match TOPIC.call(&peers.link(Channel::Admin, id, &member.peer), request, TIMEOUT).await {
+            Ok(Ok(response)) => return Ok(response),
             // A connection to a member that has restarted fails once.
-            Ok(ResponseV1::Failed(_)) | Err(CallError::NoResponse(_))
-                if Instant::now() < deadline =>
-            {
+            Ok(Err(_)) | Err(CallError::NoResponse(_)) if Instant::now() < deadline => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
-            Ok(other) => return Err(CallError::NoResponse(format!("{other:?}"))),
+            Ok(Err(reason)) => return Err(CallError::NoResponse(reason)),
             Err(error) => return Err(error),
         }
     }
@@ -158,8 +158,7 @@ pub(super) async fn check_values_exist(
         let after_these = rest.after(last);
         let revision = own.revision();
         let request = ReplicaRequestV1::Unreadable { records, revision };
-        let payload = codec::encode("replica request", &request)?;
-        let response = match ask(peers, id, member, &payload).await {
+        let response = match ask(peers, id, member, &request).await {
             Err(_) if records_max > CHECK_RECORDS_SLOW_MAX => {
                 records_max = CHECK_RECORDS_SLOW_MAX;
                 continue;
@@ -168,7 +167,6 @@ pub(super) async fn check_values_exist(
         };
         rest = after_these;
         let name = &member.name;
-        let response: Option<Bytes> = codec::decode("replica response", &response)?;
         let response = response.ok_or_else(|| io::Error::other(format!("{name} has no state")))?;
         let (view, keys): (_, Vec<Key>) = (own.clone(), codec::decode("keys", &response)?);
         let is_readable =
@@ -201,49 +199,27 @@ fn next_stored_records(state: &State, range: &KeyRange, records_max: usize) -> V
 
 /// Returns a member's report, or `None` if it is unreachable or slow.
 pub(super) async fn fetch_report(peers: &Peers, id: u64, member: &Member) -> Option<RepairReport> {
-    let response = call(peers, id, member, REPORT_TOPIC, &[]);
-    match tokio::time::timeout(REPORT_TIMEOUT, response).await {
-        Ok(Ok(ResponseV1::Admin(report))) => codec::decode("repair report", &report).ok(),
-        _ => None,
-    }
-}
-
-/// Returns the response to [`REPORT_TOPIC`].
-pub(super) fn encode_report(report: RepairReport) -> Result<Bytes, String> {
-    let encoded = codec::encode("repair report", &report);
-    encoded.map(Bytes::from).map_err(|error| error.to_string())
-}
-
-async fn call(
-    peers: &Peers,
-    id: u64,
-    member: &Member,
-    topic: &str,
-    payload: &[u8],
-) -> Result<ResponseV1, CallError> {
     let link = peers.link(Channel::Admin, id, &member.peer);
-    link.call(&RequestV1::Admin { topic, payload }, TIMEOUT).await
+    let response = tokio::time::timeout(REPORT_TIMEOUT, REPORT_TOPIC.call(&link, &(), TIMEOUT));
+    response.await.ok()?.ok()?.ok()
 }
 
-/// Responds to another member's encoded `request`.
+/// Responds to a member's `request`.
 ///
 /// # Errors
 /// Returns a message if a later request may succeed.
 pub(super) async fn respond(
     state: &StateHandle,
     reads: &BlockingPool,
-    request: &[u8],
-) -> Result<Bytes, String> {
-    let request = codec::decode("replica request", request).map_err(|error| error.to_string())?;
+    request: ReplicaRequestV1,
+) -> Result<Option<Bytes>, String> {
     // This node's files may have a copy, so it must not deny that.
     let view = state.with_state(State::clone).ok_or_else(|| no_state().to_string())?;
     let is_trusted = state.quarantine().cause().is_none();
     let read = reads.run(move || {
         // Only a value can be verified by the caller.
         let is_verifiable = matches!(request, ReplicaRequestV1::Value { .. });
-        let response =
-            if is_trusted || is_verifiable { replica::respond(&view, &request)? } else { None };
-        Ok(codec::encode("replica response", &response)?.into())
+        Ok(if is_trusted || is_verifiable { replica::respond(&view, &request)? } else { None })
     });
     // A disk that hangs must not block the channel.
     let read = tokio::time::timeout(TIMEOUT, read).await;

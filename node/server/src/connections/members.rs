@@ -2,9 +2,10 @@
 //! forwarding them over the peer port. A client therefore needs to reach only one node, and is told
 //! why if another member does not respond.
 
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use hearthdb_raft::{RaftStore, Topic};
 
 use crate::connections::parameters::{Parameters, invalid_parameter};
 use crate::request::node_state::NodeState;
@@ -37,17 +38,17 @@ impl NodeState {
         )))
     }
 
-    /// Sends an RPC to another member. Its query handler must know `topic`.
+    /// Sends an RPC to another member.
     ///
     /// # Errors
     /// Returns a message that describes the failure.
-    pub async fn call_member(
+    pub async fn call_member<Request: Sync, Response: Send>(
         &self,
         name: &str,
-        topic: &str,
-        request: Bytes,
+        topic: &Topic<Request, Response>,
+        request: &Request,
         timeout: Duration,
-    ) -> Result<Bytes, String> {
+    ) -> Result<Response, String> {
         let store = self
             .store
             .get()
@@ -58,5 +59,22 @@ impl NodeState {
             .find(|(_, known)| known == name)
             .ok_or("the node is no longer a member")?;
         store.query_member(*id, topic, request, timeout).await
+    }
+
+    /// Makes `respond` handle the RPCs of `topic`, for as long as this node exists.
+    pub fn serve<Request: 'static, Response: Send + 'static, F>(
+        self: &Arc<Self>,
+        store: &RaftStore,
+        topic: Topic<Request, Response>,
+        respond: impl Fn(Arc<Self>, Request) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<Response, String>> + Send + 'static,
+    {
+        // Use a weak reference, so that the store does not keep itself alive.
+        let node = Arc::downgrade(self);
+        store.serve_topic(topic, move |request| {
+            let response = node.upgrade().map(|node| respond(node, request));
+            async move { response.ok_or("the node is shutting down")?.await }
+        });
     }
 }

@@ -4,12 +4,15 @@ use std::sync::Weak;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
+use hearthdb_raft::{Encoding, Topic};
+
 use crate::request::node_state::NodeState;
 use crate::status::application_health::{ApplicationState, STALE_REASON};
 use crate::status::unready::{BLOCKED_REASON, SETTING_UP_REASON, Unready};
 
 /// The topic of the query that [`readiness`] responds to.
-pub const READINESS_TOPIC: &str = "readiness";
+pub const READINESS_TOPIC: Topic<(), Bytes> = Topic::report("readiness", Encoding::RAW);
 pub const READY: &str = "ready";
 pub const STOPPING: &str = "stopping";
 pub const UNREADY: &str = "unready";

@@ -17,9 +17,11 @@ use hearthdb_monitoring::metrics::gauge_vec;
 use hearthdb_monitoring::registry;
 use hearthdb_monitoring::supervisor::Supervisor;
 use hearthdb_monitoring::traces::Tracer;
+use hearthdb_raft::{Encoding, Topic};
 use prometheus::{IntGaugeVec, Registry};
 use tokio::runtime::Handle;
 
+use crate::limits::EtcdLimits;
 use crate::request::access::AccessControl;
 use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
@@ -37,15 +39,14 @@ use crate::status::backups::BackupTracker;
 use crate::status::cluster_state::ClusterState;
 
 /// Topic of the member RPC that returns the URL of the etcd API, or nothing if it is disabled.
-pub const ETCD_URL_TOPIC: &str = "etcd_url";
-/// Topic of the member RPC that returns its [`EtcdLimits`](crate::limits::EtcdLimits) in JSON.
-pub const ETCD_LIMITS_TOPIC: &str = "etcd_limits";
+pub const ETCD_URL_TOPIC: Topic<(), Bytes> = Topic::report("etcd_url", Encoding::RAW);
+pub const ETCD_LIMITS_TOPIC: Topic<(), EtcdLimits> = Topic::report("etcd_limits", Encoding::JSON);
 /// Maximum number of series of the token expiry metric.
 const EXPIRING_TOKENS_MAX: usize = 32;
 /// Upper bound on the size of a scrape response.
 const SCRAPE_BYTES_MAX: usize = 256 * 1024;
 /// The topic of the peer RPC that requests a member's metrics, and the time that it may take.
-pub const METRICS_TOPIC: &str = "metrics";
+pub const METRICS_TOPIC: Topic<(), Bytes> = Topic::report("metrics", Encoding::RAW);
 const MEMBER_SCRAPE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The capacity of [`NodeState::diagnostic_buffers`].
 const DIAGNOSTIC_BUFFER_BYTES: usize = 64 * 1024 * 1024;
@@ -237,8 +238,7 @@ impl NodeState {
                 .map(Bytes::from)
                 .map_err(|it| Problem::new(Code::Internal, it.to_string()))?,
             Some(name) => {
-                let call =
-                    self.call_member(name, METRICS_TOPIC, Bytes::new(), MEMBER_SCRAPE_TIMEOUT);
+                let call = self.call_member(name, &METRICS_TOPIC, &(), MEMBER_SCRAPE_TIMEOUT);
                 call.await
                     .map_err(|it| Problem::new(Code::MemberUnreachable, format!("{name}: {it}")))?
             }

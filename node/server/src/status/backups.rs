@@ -6,19 +6,14 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use bytes::Bytes;
-use futures_util::future::join_all;
 use hearthdb_api::cluster::{BackupState, BackupStatus};
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::{Encoding, RaftStore, Topic};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-/// Topic of the member RPC that returns its [`BackupReport`] in JSON.
-pub const REPORT_TOPIC: &str = "backup_report";
-/// Topic of the member RPC that announces a completed download.
-pub const DOWNLOAD_TOPIC: &str = "backup_download";
-/// The same as for the other parts of the cluster status.
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+pub const REPORT_TOPIC: Topic<(), BackupReport> = Topic::report("backup_report", Encoding::JSON);
+/// Announces a completed download.
+pub const DOWNLOAD_TOPIC: Topic<(), ()> = Topic::report("backup_download", Encoding::EMPTY);
 /// Time after a node's start in which the first scheduled backup is expected.
 const FIRST_BACKUP_WAIT: Duration = Duration::from_secs(600);
 
@@ -80,13 +75,8 @@ impl BackupTracker {
 
     /// Returns the status of the whole cluster.
     pub async fn cluster_status(&self, store: &RaftStore) -> BackupStatus {
-        let mut reports = Vec::new();
-        for (member, response) in query_members(store, REPORT_TOPIC).await {
-            match serde_json::from_slice(&response) {
-                Ok(report) => reports.push((member, report)),
-                Err(error) => tracing::warn!(%error, member, "invalid backup report"),
-            }
-        }
+        let reports = store.query_members(&REPORT_TOPIC).await;
+        let reports = Vec::from_iter(reports.into_iter().map(|(_, name, report)| (name, report)));
         self.summarize(&reports, unix_seconds(SystemTime::now()))
     }
 
@@ -123,15 +113,7 @@ impl BackupTracker {
 
 /// Tells every reachable member, including this one, that a client has downloaded a backup.
 pub async fn announce_download(store: &RaftStore) {
-    query_members(store, DOWNLOAD_TOPIC).await;
-}
-
-/// Returns the name and response of each member that is reachable and supports `topic`.
-async fn query_members(store: &RaftStore, topic: &str) -> Vec<(String, Bytes)> {
-    let (ids, names): (Vec<_>, Vec<_>) = store.member_names().into_iter().unzip();
-    let query = |id: u64| store.query_member(id, topic, Bytes::new(), QUERY_TIMEOUT);
-    let responses = join_all(ids.into_iter().map(query)).await;
-    names.into_iter().zip(responses).filter_map(|(name, it)| Some((name, it.ok()?))).collect()
+    store.query_members(&DOWNLOAD_TOPIC).await;
 }
 
 pub fn unix_seconds(time: SystemTime) -> u64 {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use hearthdb_api::search::{SearchIndexState, SearchIndexStatus};
 use hearthdb_monitoring::metrics::gauge_vec;
+use hearthdb_raft::{Encoding, Topic};
 use hearthdb_store::schema::Defaults;
 use parking_lot::RwLock;
 use prometheus::{IntGaugeVec, Registry};
@@ -15,8 +16,9 @@ use prometheus::{IntGaugeVec, Registry};
 use crate::request::node_state::NodeState;
 use crate::status::unready::Unready;
 
-/// The topic of the query that returns a member's [`SearchIndexes::list`] in JSON.
-pub const TOPIC: &str = "search_indexes";
+/// The topic of the query that returns a member's [`SearchIndexes::list`].
+pub const TOPIC: Topic<(), Vec<SearchIndexStatus>> =
+    Topic::report("search_indexes", Encoding::JSON);
 
 /// Starts an index on a node. The future waits until it is ready or has failed.
 type Start = dyn Fn(&Arc<NodeState>) -> BoxFuture<'static, ()> + Send + Sync;

@@ -4,29 +4,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
 use hearthdb_api::tables::{TableScan, TableScanState};
 use hearthdb_monitoring::metrics::{counter_vec, gauge_vec};
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::{Encoding, RaftStore, Topic};
 use parking_lot::{Mutex, RwLock};
 use prometheus::{IntCounterVec, IntGaugeVec, Registry};
-use serde::de::DeserializeOwned;
 
 use crate::request::problem::{Code, Problem};
 use crate::status::unready::Unready;
 
-/// The topic of the query that returns a member's [`TableScans::list`] in JSON.
-pub const TOPIC: &str = "table_scans";
-/// The topic of the query that returns a member's [`TableScans::is_stale`] in JSON.
-pub const STALE_TOPIC: &str = "stale_release";
-/// The topic of the query that returns the prefixes of a member's tables in JSON.
-pub const DECLARED_TOPIC: &str = "declared_tables";
+/// A member's [`TableScans::list`].
+pub const TOPIC: Topic<(), Vec<TableScan>> = Topic::report("table_scans", Encoding::JSON);
+/// A member's [`TableScans::is_stale`].
+pub const STALE_TOPIC: Topic<(), bool> = Topic::report("stale_release", Encoding::JSON);
+/// The prefixes of a member's tables.
+pub const DECLARED_TOPIC: Topic<(), Vec<String>> = Topic::report("declared_tables", Encoding::JSON);
 /// The backfill of the defaults of an index or a search is named by this, and the name of that.
 pub const DEFAULTS_PREFIX: &str = "defaults:";
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The latest report of each backfill and row check.
 pub struct TableScans {
@@ -170,46 +165,33 @@ impl TableScans {
 
 /// Returns the scans of all members. One that is unreachable reports none.
 pub async fn query_members(store: &RaftStore) -> Vec<TableScan> {
-    let mut scans: Vec<TableScan> = query_lists(store, TOPIC).await;
+    let mut scans = query_lists(store, &TOPIC).await;
     scans.sort_by_cached_key(|scan| (scan.subject(), scan.node.clone()));
     scans
 }
 
-/// Concatenates the JSON arrays with which the members respond to `topic`.
-pub async fn query_lists<T: DeserializeOwned>(store: &RaftStore, topic: &'static str) -> Vec<T> {
-    let query = |(id, _)| store.query_member(id, topic, Bytes::new(), QUERY_TIMEOUT);
-    let responses = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    let parse = |json: Bytes| serde_json::from_slice::<Vec<T>>(&json).ok();
-    responses.into_iter().flatten().filter_map(parse).flatten().collect()
+/// Concatenates the lists with which the members respond to `topic`.
+pub async fn query_lists<T: Send>(store: &RaftStore, topic: &Topic<(), Vec<T>>) -> Vec<T> {
+    store.query_members(topic).await.into_iter().flat_map(|(_, _, list)| list).collect()
 }
 
 /// Returns the prefixes of each member's tables, by its ID. One that is unreachable is missing.
 pub async fn query_declared_tables(store: &RaftStore) -> BTreeMap<u64, Vec<String>> {
-    let query = |(id, _)| async move {
-        let json =
-            store.query_member(id, DECLARED_TOPIC, Bytes::new(), QUERY_TIMEOUT).await.ok()?;
-        Some((id, serde_json::from_slice(&json).ok()?))
-    };
-    let tables = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    tables.into_iter().flatten().collect()
+    let responses = store.query_members(&DECLARED_TOPIC).await;
+    responses.into_iter().map(|(id, _, tables)| (id, tables)).collect()
 }
 
 /// Returns the names of the members whose release is stale. One that is unreachable is not among them.
 pub async fn query_stale_members(store: &RaftStore) -> Vec<String> {
-    let query = |(id, name)| async move {
-        let response = store.query_member(id, STALE_TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
-        response.is_ok_and(|json| json == "true").then_some(name)
-    };
-    let names = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    names.into_iter().flatten().collect()
+    let responses = store.query_members(&STALE_TOPIC).await;
+    responses.into_iter().filter_map(|(_, name, is_stale)| is_stale.then_some(name)).collect()
 }
 
 /// Returns the IDs of the members that do not respond.
 pub async fn query_unreachable_members(store: &RaftStore) -> BTreeSet<u64> {
-    let query = |(id, _)| async move {
-        let response = store.query_member(id, STALE_TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
-        response.is_err().then_some(id)
-    };
-    let ids = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    ids.into_iter().flatten().collect()
+    let mut ids = BTreeSet::from_iter(store.member_names().into_iter().map(|(id, _)| id));
+    for (id, ..) in store.query_members(&STALE_TOPIC).await {
+        ids.remove(&id);
+    }
+    ids
 }

@@ -1,16 +1,11 @@
 //! The reason why a member's application is not ready, and the query for those of all members.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::join_all;
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::{Encoding, RaftStore, Topic};
 use serde::{Deserialize, Serialize};
 
-/// The topic of the query that returns a member's report about its application, in JSON.
-pub const TOPIC: &str = "application_health";
-const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
+pub const TOPIC: Topic<(), HealthReport> = Topic::report("application_health", Encoding::JSON);
 
 pub(crate) const BLOCKED_REASON: &str =
     "the application's threads are blocked. See this node's log";
@@ -40,34 +35,44 @@ impl Unready {
     }
 }
 
-/// The part of a response to [`TOPIC`] that concerns readiness.
-#[derive(Deserialize)]
-struct Report {
-    /// Release 0.7.0 has only the other fields.
-    unready: Option<Unready>,
-    is_blocked: bool,
-    is_set_up: bool,
+/// A member's report about its application.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HealthReport {
+    /// Whether the previous process ended without a shutdown.
+    pub started_after_crash: bool,
+    pub is_blocked: bool,
+    pub is_set_up: bool,
+    /// Release 0.7.0 does not report this.
+    pub unready: Option<Unready>,
+    /// Whether it is not stopping.
+    pub is_running: bool,
+    /// Whether it knows itself as a learner, and so claims precedence.
+    pub is_learner: bool,
+    /// The cluster clock when this process began to compete for jobs, if it does.
+    #[serde(rename = "first_session")]
+    pub started_ms: Option<u64>,
+    /// The locks of the singletons and queues that its release has.
+    pub job_locks: Vec<String>,
+    /// The definitions of its schedules by name, if they are known.
+    pub schedules: Option<BTreeMap<String, String>>,
 }
 
-fn parse_report(json: &[u8]) -> Option<Unready> {
-    match serde_json::from_slice::<Report>(json).ok()? {
-        Report { unready: Some(unready), .. } => Some(unready),
-        Report { is_blocked: true, .. } => Some(Unready::new(BLOCKED_REASON)),
-        Report { is_set_up: false, .. } => {
+fn to_unready(report: HealthReport) -> Option<Unready> {
+    match report {
+        HealthReport { unready: Some(unready), .. } => Some(unready),
+        HealthReport { is_blocked: true, .. } => Some(Unready::new(BLOCKED_REASON)),
+        HealthReport { is_set_up: false, .. } => {
             Some(Unready::new("the application has not started. This node's /readyz has the cause"))
         }
-        Report { .. } => None,
+        HealthReport { .. } => None,
     }
 }
 
 /// Returns the members whose application is not ready, by ID. One that is unreachable is missing.
 pub(crate) async fn query_members(store: &RaftStore) -> BTreeMap<u64, Unready> {
-    let query = |(id, _)| async move {
-        let json = store.query_member(id, TOPIC, Bytes::new(), QUERY_TIMEOUT).await.ok()?;
-        Some((id, parse_report(&json)?))
-    };
-    let reports = join_all(Vec::from_iter(store.member_names().into_iter().map(query))).await;
-    reports.into_iter().flatten().collect()
+    let reports = store.query_members(&TOPIC).await;
+    reports.into_iter().filter_map(|(id, _, report)| Some((id, to_unready(report)?))).collect()
 }
 
 #[test]
@@ -77,7 +82,7 @@ fn a_member_of_the_previous_release_reports_without_a_reason() {
             "started_after_crash": false, "is_blocked": is_blocked, "is_set_up": is_set_up,
             "is_running": true, "is_learner": false, "first_session": null, "job_locks": [],
         });
-        parse_report(report.to_string().as_bytes())
+        to_unready(serde_json::from_value(report).unwrap())
     };
     assert_eq!(parse(false, true), None);
     assert_eq!(parse(true, true), Some(Unready::new(BLOCKED_REASON)));

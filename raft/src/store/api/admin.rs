@@ -2,11 +2,9 @@
 //! sends and handles them.
 
 use std::cmp::max_by_key;
-use std::future::Future;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use hearthdb_state::types::member::Member;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::oneshot;
@@ -14,19 +12,19 @@ use tokio::sync::oneshot;
 use crate::consensus::state_machine::latest_membership;
 use crate::store::RaftStore;
 use crate::store::status::{MemberReport, QuotaUsage};
+use crate::transport::rpc::topic::Topic;
 
 impl RaftStore {
-    /// Registers the handler for the queries that any member sends with [`RaftStore::query_member`].
-    /// The handler takes a topic and a payload, and returns a response or an error message. Call
-    /// this once, after the store is opened. Until then, queries fail with an error saying that
-    /// this node is starting.
-    pub fn set_query_handler<F>(&self, handler: impl Fn(String, Bytes) -> F + Send + Sync + 'static)
-    where
-        F: Future<Output = Result<Bytes, String>> + Send + 'static,
+    /// Makes `respond` handle the queries of `topic` that any member sends with
+    /// [`RaftStore::query_member`]. Until then, they fail with an error saying that this node is starting.
+    pub fn serve_topic<Request: 'static, Response: Send + 'static, F>(
+        &self,
+        topic: Topic<Request, Response>,
+        respond: impl Fn(Request) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<Response, String>> + Send + 'static,
     {
-        self.admin_dispatcher.register_node_handler(Box::new(move |topic, payload| {
-            Box::pin(handler(topic, payload))
-        }));
+        self.admin_dispatcher.register(topic, respond);
     }
 
     /// Returns the IDs and names of all members from this node's local membership, without
@@ -95,33 +93,48 @@ impl RaftStore {
     }
 
     /// Sends a query to the member `id`, which may be this node, and waits up to `timeout` for the
-    /// response. The topic and payload together are limited to 64 KiB.
+    /// response. The topic and request together are limited to 64 KiB.
     ///
     /// # Errors
-    /// Returns a short description if the member is unreachable, is too old to support queries, or
-    /// rejects the query.
-    pub fn query_member<'a>(
+    /// Returns a short description if the member is unreachable, or rejects the query.
+    pub fn query_member<'a, Request: Sync, Response: Send>(
         &'a self,
         id: u64,
-        topic: &'a str,
-        payload: Bytes,
+        topic: &'a Topic<Request, Response>,
+        request: &'a Request,
         timeout: Duration,
-    ) -> BoxFuture<'a, Result<Bytes, String>> {
+    ) -> BoxFuture<'a, Result<Response, String>> {
         Box::pin(async move {
             let response = async {
                 if id == self.identity.node_id {
-                    return self.admin_dispatcher.handle(topic, payload).await;
+                    let request = (topic.request.encode)(request)?;
+                    let response = self.admin_dispatcher.handle(topic.name, request).await?;
+                    return (topic.response.decode)(response);
                 }
                 let metrics = self.raft.metrics().borrow_watched().clone();
                 let member = metrics
                     .membership_config
                     .get_node(&id)
                     .ok_or("the node is not a cluster member")?;
-                self.router.query(id, member, topic, &payload, timeout).await
+                self.router.query(id, member, topic, request, timeout).await
             };
             tokio::time::timeout(timeout, response)
                 .await
                 .map_err(|_| format!("no response within {timeout:?}"))?
         })
+    }
+
+    /// Queries all members, including this node. Returns the ID, the name and the response of each that
+    /// responds within half a second.
+    pub async fn query_members<Response: Send>(
+        &self,
+        topic: &Topic<(), Response>,
+    ) -> Vec<(u64, String, Response)> {
+        let query = |(id, name)| async move {
+            let response = self.query_member(id, topic, &(), Duration::from_millis(500)).await;
+            Some((id, name, response.ok()?))
+        };
+        let queries = Vec::from_iter(self.member_names().into_iter().map(query));
+        join_all(queries).await.into_iter().flatten().collect()
     }
 }

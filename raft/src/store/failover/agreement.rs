@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hearthdb_state::types::member::Member;
@@ -18,9 +17,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::Raft;
 use crate::store::leader_router::LeaderRouter;
+use crate::transport::rpc::topic::{Encoding, Topic};
 
 /// The topic of the requests that voters send each other about a dead leader.
-const LEADER_FAILURE_TOPIC: &str = "raft/leader-died";
+pub(super) const TOPIC: Topic<Leader, CandidateRank> =
+    Topic::new("raft/leader-died", Encoding::JSON, Encoding::JSON);
 
 /// Timeout for another voter to detect the failure too and respond.
 const AGREEMENT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -37,7 +38,7 @@ pub(super) struct Leader {
 
 /// A voter's rank as a candidate. The newest log wins, and the lowest ID breaks ties.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-struct CandidateRank {
+pub(super) struct CandidateRank {
     /// Whether the voter is willing to campaign.
     #[serde(rename = "stands")]
     may_campaign: bool,
@@ -78,14 +79,13 @@ impl Failover {
         let others = membership
             .nodes()
             .filter(|(id, _)| voters.contains(id) && **id != metrics.id && **id != leader.id);
-        let mut pending: FuturesUnordered<_> =
-            others.map(|(id, voter)| self.rank_if_agreed(*id, voter, leader)).collect();
+        let mut pending: FuturesUnordered<_> = others
+            .map(|(id, voter)| self.router.query(*id, voter, &TOPIC, &leader, AGREEMENT_TIMEOUT))
+            .collect();
         let (mut ranks, mut deadline) = (vec![own_rank], Instant::now() + AGREEMENT_TIMEOUT);
         while let Ok(Some(response)) = timeout_at(deadline, pending.next()).await {
-            match response {
-                Ok(rank) => ranks.extend(rank),
-                Err(error) => self.warn_about_invalid_message(&error),
-            }
+            // An error means that the voter is unreachable, or has not detected the failure.
+            ranks.extend(response);
             if ranks.len() > voters.len() / 2 {
                 deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
@@ -96,46 +96,18 @@ impl Failover {
         }
     }
 
-    /// Returns the rank of another voter, or `None` if it is unreachable or has not detected the
-    /// failure of `leader`.
-    async fn rank_if_agreed(
-        &self,
-        id: u64,
-        voter: &Member,
-        leader: Leader,
-    ) -> serde_json::Result<Option<CandidateRank>> {
-        let request = serde_json::to_vec(&leader)?;
-        match self.router.query(id, voter, LEADER_FAILURE_TOPIC, &request, AGREEMENT_TIMEOUT).await
-        {
-            Ok(response) => serde_json::from_slice(&response).map(Some),
-            Err(_) => Ok(None),
-        }
-    }
-
-    fn warn_about_invalid_message(&self, error: &serde_json::Error) {
-        if self.router.peers.registry.log_throttle.should_log(LEADER_FAILURE_TOPIC) {
-            tracing::warn!(
-                %error,
-                "invalid message about the leader's failure; failover may wait for the election \
-                 timeout. Check that all members run compatible versions"
-            );
-        }
-    }
-
     /// Handles another voter's request. Returns this node's rank if it has detected the same
     /// failure.
     ///
     /// # Errors
     /// Returns a short description if this node has not detected the failure.
-    pub(super) async fn handle_request(&self, request: &[u8]) -> Result<Bytes, String> {
-        let leader: Leader = serde_json::from_slice(request).map_err(|error| error.to_string())?;
+    pub(super) async fn handle_request(&self, leader: Leader) -> Result<CandidateRank, String> {
         let mut detected = self.detected.subscribe();
         let same = timeout(AGREEMENT_TIMEOUT / 2, detected.wait_for(|it| *it == Some(leader)));
         if !same.await.is_ok_and(|detected| detected.is_ok()) {
             return Err("this node has not detected a leader failure".to_owned());
         }
-        let rank = self.local_rank().await.ok_or("the node is stopping")?;
-        serde_json::to_vec(&rank).map(Bytes::from).map_err(|error| error.to_string())
+        Ok(self.local_rank().await.ok_or("the node is stopping")?)
     }
 
     async fn local_rank(&self) -> Option<CandidateRank> {

@@ -27,7 +27,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hearthdb_state::types::member::Member;
 use openraft::Instant as _;
 use tokio::sync::watch;
@@ -36,11 +35,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::consensus::election_gate::ElectionGate;
 use crate::consensus::state_machine::Raft;
-use crate::store::failover::agreement::{Failover, Leader};
+use crate::store::failover::agreement::{self, Failover, Leader};
 use crate::store::failover::leader_delays::LeaderDelays;
 use crate::store::failover::leader_process::{LeaderProcess, RECONNECT_DELAY};
 use crate::store::leader_router::{LeaderRouter, Leadership};
 use crate::transport::handshake::message::Channel;
+use crate::transport::rpc::admin::AdminDispatcher;
 use crate::transport::rpc::message::RequestV1;
 
 /// Delay between attempts to elect a new leader.
@@ -67,9 +67,12 @@ impl FailureDetector {
         Arc::new(Self { raft, router, failover })
     }
 
-    /// See [`Failover::handle_request`].
-    pub(crate) async fn handle_request(&self, request: &[u8]) -> Result<Bytes, String> {
-        self.failover.handle_request(request).await
+    /// Lets the other voters ask whether this node has detected a failure.
+    pub(crate) fn serve(self: Arc<Self>, dispatcher: &AdminDispatcher) {
+        dispatcher.register(agreement::TOPIC, move |leader| {
+            let detector = Arc::clone(&self);
+            async move { detector.failover.handle_request(leader).await }
+        });
     }
 
     /// Monitors the current leader for as long as the store is open.

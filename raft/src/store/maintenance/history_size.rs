@@ -28,7 +28,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_io::codec;
 use hearthdb_io::sys::free_disk_bytes;
 use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::key::KeyRange;
@@ -42,9 +41,10 @@ use crate::consensus::state_machine::no_state;
 use crate::store::leader_router::LeaderRouter;
 use crate::store::maintenance::history::GarbageCollector;
 use crate::transport::rpc::message::CapacityV1;
+use crate::transport::rpc::topic::{Encoding, Topic};
 
-/// The topic whose response is a [`HistorySpaceV1`]. Since peer protocol version 15.
-pub(in crate::store) const TOPIC: &str = "raft/history-space";
+pub(in crate::store) const TOPIC: Topic<(), HistorySpaceV1> =
+    Topic::report("raft/history-space", Encoding::RECORD);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Lower bound of the default limit on the size of the history.
 pub(crate) const DEFAULT_BYTES_MIN: u64 = 1 << 30;
@@ -254,8 +254,7 @@ impl SizeLimiter {
         let reports = self.capacity.reports();
         let responsive = membership.nodes().filter(|(id, _)| reports.members.contains_key(id));
         let queries = responsive.map(async |(id, member)| {
-            let response = self.router.query(*id, member, TOPIC, &[], QUERY_TIMEOUT).await.ok()?;
-            Some((*id, codec::decode::<HistorySpaceV1>("history space", &response).ok()?))
+            Some((*id, self.router.query(*id, member, &TOPIC, &(), QUERY_TIMEOUT).await.ok()?))
         });
         let spaces = BTreeMap::from_iter(join_all(queries).await.into_iter().flatten());
         let excess_of = |space: HistorySpaceV1| Reverse(space.excess_bytes(size, limit));

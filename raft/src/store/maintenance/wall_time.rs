@@ -18,23 +18,23 @@ use crate::clock::cluster_clock::Clock;
 use crate::consensus::state_machine::StateHandle;
 use crate::messages::member_change::quorum;
 use crate::store::leader_router::LeaderRouter;
+use crate::transport::rpc::topic::{Encoding, Topic};
 
-/// The topic on which a member reports its offset.
-pub(crate) const TOPIC: &str = "raft/clock-offset";
+/// A member's offset: eight bytes in little-endian order.
+pub(crate) const TOPIC: Topic<(), i64> = Topic::report(
+    "raft/clock-offset",
+    Encoding {
+        encode: |offset_ms| Ok(Bytes::copy_from_slice(&i64::to_le_bytes(*offset_ms))),
+        decode: |bytes| Ok(i64::from_le_bytes(*bytes.first_chunk().ok_or("invalid offset")?)),
+    },
+);
 /// Interval between checks. A change that precedes a jump by less may be dated after it.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Encodes the response on [`TOPIC`]: eight bytes in little-endian order.
-pub(crate) fn encode_offset(offset_ms: Option<i64>) -> Result<Bytes, String> {
-    let offset_ms = offset_ms.ok_or("the node has not learned the cluster clock yet")?;
-    Ok(Bytes::copy_from_slice(&offset_ms.to_le_bytes()))
-}
-
 /// Returns the offset of another member, if it responds in time.
 pub(crate) async fn fetch_offset(router: &LeaderRouter, id: u64, member: &Member) -> Option<i64> {
-    let response = router.query(id, member, TOPIC, &[], router.peers.timeout(QUERY_TIMEOUT)).await;
-    Some(i64::from_le_bytes(*response.ok()?.first_chunk()?))
+    router.query(id, member, &TOPIC, &(), router.peers.timeout(QUERY_TIMEOUT)).await.ok()
 }
 
 /// Returns the median of `offsets`. Of two middle values, it takes the one closer to `recorded`.

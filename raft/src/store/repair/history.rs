@@ -14,9 +14,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
-use hearthdb_io::codec;
 use hearthdb_io::storage_error::with_message;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::op::Op;
@@ -33,9 +31,11 @@ use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::replicas;
 use crate::store::snapshot_stream::{receive_checkpoint, request_checkpoint};
 use crate::transport::handshake::message::Channel;
+use crate::transport::rpc::topic::{Encoding, Topic};
 
-/// The topic whose response is a member's [`damaged_revision`]. Since peer protocol version 15.
-pub(in crate::store) const TOPIC: &str = "raft/history-damage";
+/// A member's [`damaged_revision`].
+pub(in crate::store) const TOPIC: Topic<(), Option<u64>> =
+    Topic::report("raft/history-damage", Encoding::RECORD);
 /// Interval between checks for damage, and between requests for a checkpoint.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Bounds of the pause after a failed attempt, which doubles. An attempt may transfer all data.
@@ -49,20 +49,13 @@ pub(in crate::store) fn damaged_revision(state: &StateHandle) -> Option<u64> {
     state.with_state(|state| state.history.damaged_revision())?
 }
 
-/// Returns the response to [`TOPIC`].
-pub(in crate::store) fn encode_damage(state: &StateHandle) -> Result<Bytes, String> {
-    let encoded = codec::encode("history damage", &damaged_revision(state));
-    encoded.map(Bytes::from).map_err(|error| error.to_string())
-}
-
 /// Returns another member's [`damaged_revision`], if it has one and responds in time.
 pub(in crate::store) async fn fetch_damage(
     router: &LeaderRouter,
     id: u64,
     member: &Member,
 ) -> Option<u64> {
-    let response = router.query(id, member, TOPIC, &[], REPORT_TIMEOUT).await.ok()?;
-    codec::decode("history damage", &response).ok()?
+    router.query(id, member, &TOPIC, &(), REPORT_TIMEOUT).await.ok()?
 }
 
 /// The reason why this node needs another member's checkpoint.

@@ -45,6 +45,7 @@ use crate::transport::handshake::message::{Channel, HandshakeV1, LocalIdentity};
 use crate::transport::handshake::registry::PeerRegistry;
 use crate::transport::handshake::server::{InboundConnection, serve_handshakes_with};
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::rpc::topic::{Encoding, Topic};
 use crate::transport::socket::tcp::TcpListener;
 
 /// Delay before asking the members again.
@@ -56,8 +57,8 @@ const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(10);
 const DISCOVERY_ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum number of members to ask.
 const MEMBERS_MAX: usize = 256;
-/// The admin topic that runs [`verify_values`](crate::store::repair::history::verify_values). It has no payloads.
-pub(super) const VERIFY_TOPIC: &str = "raft/verify-values";
+/// The admin topic that runs [`verify_values`](crate::store::repair::history::verify_values).
+pub(super) const VERIFY_TOPIC: Topic<(), ()> = Topic::report("raft/verify-values", Encoding::EMPTY);
 /// Time allowed for that: the default data quota at 40 MB/s.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
@@ -336,7 +337,7 @@ impl CheckpointLoader<'_> {
     async fn check_member_is_intact(&self, id: u64, address: &str) -> io::Result<()> {
         let mut connection = self.connect(Channel::Admin, id, address).await?;
         connection.reader.set_read_timeout(VERIFY_TIMEOUT);
-        let request = RequestV1::Admin { topic: VERIFY_TOPIC, payload: &[] };
+        let request = RequestV1::Admin { topic: VERIFY_TOPIC.name, payload: &[] };
         connection.writer.write_all(&frame::encode("request", 0, &request)?).await?;
         match codec::decode("response", &next_body(&mut connection).await?)? {
             ResponseV1::Admin(_) => Ok(()),

@@ -1,11 +1,10 @@
 //! Spawns the tasks that run for as long as the store is open. After a panic, each is either
 //! restarted or stops the node: see [`hearthdb_monitoring::supervisor`].
 
+use std::future::ready;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hearthdb_io::codec;
 use hearthdb_io::threads::blocking::BlockingPool;
 use hearthdb_monitoring::supervisor::{Supervisor, essential};
 use hearthdb_state::state::memory::history_allowance_bytes;
@@ -351,37 +350,47 @@ impl RaftStore {
             "replica reads",
             replicas::deliver(replica_calls, peers, self.state.clone()),
         );
-        let state = self.state.clone();
-        let reads = BlockingPool::new(replicas::CONCURRENCY_MAX);
+        detector.serve(&self.admin_dispatcher);
+        self.serve_reports();
+        self.serve_reads(collector);
+    }
+
+    /// Serves the topics whose response is in memory.
+    fn serve_reports(&self) {
         let repairs = self.repair_metrics.clone();
+        self.serve_topic(replicas::REPORT_TOPIC, move |()| ready(Ok(repairs.report())));
+        let detector = Arc::clone(&self.idle);
+        self.serve_topic(idle::TOPIC, move |()| ready(Ok(detector.is_node_idle())));
+        let state = self.state.clone();
+        self.serve_topic(history_repair::TOPIC, move |()| {
+            ready(Ok(history_repair::damaged_revision(&state)))
+        });
         let clock = Arc::clone(&self.clock);
-        let idle_detector = Arc::clone(&self.idle);
-        self.admin_dispatcher.register_store_handler(Box::new(move |topic, request| {
-            let idle_detector = Arc::clone(&idle_detector);
-            let report = repairs.report();
-            let clock_offset_ms = clock.wall_offset_ms();
-            let (detector, state, reads) = (Arc::clone(&detector), state.clone(), reads.clone());
-            let collector = Arc::clone(&collector);
-            Box::pin(async move {
-                match &*topic {
-                    replicas::TOPIC => replicas::respond(&state, &reads, &request).await,
-                    replicas::REPORT_TOPIC => replicas::encode_report(report),
-                    idle::TOPIC => Ok(idle_detector.respond()),
-                    wall_time::TOPIC => wall_time::encode_offset(clock_offset_ms),
-                    history_repair::TOPIC => history_repair::encode_damage(&state),
-                    history_size::TOPIC => {
-                        let measure =
-                            move || Ok(codec::encode("space", &collector.measure_space()?)?);
-                        reads.run(measure).await.map(Bytes::from).map_err(|error| error.to_string())
-                    }
-                    VERIFY_TOPIC => {
-                        let verified = reads.run(move || verify_values(&state)).await;
-                        verified.map(|()| Bytes::new()).map_err(|error| error.to_string())
-                    }
-                    _ => detector.handle_request(&request).await,
-                }
-            })
-        }));
+        self.serve_topic(wall_time::TOPIC, move |()| {
+            let unknown = "the node has not learned the cluster clock yet";
+            ready(clock.wall_offset_ms().ok_or_else(|| unknown.to_owned()))
+        });
+    }
+
+    /// Serves the topics that read files.
+    fn serve_reads(&self, collector: Arc<GarbageCollector>) {
+        let pool = BlockingPool::new(replicas::CONCURRENCY_MAX);
+        let (state, reads) = (self.state.clone(), pool.clone());
+        self.serve_topic(replicas::TOPIC, move |request| {
+            let (state, reads) = (state.clone(), reads.clone());
+            async move { replicas::respond(&state, &reads, request).await }
+        });
+        let (state, reads) = (self.state.clone(), pool.clone());
+        self.serve_topic(VERIFY_TOPIC, move |()| {
+            let (state, reads) = (state.clone(), reads.clone());
+            async move { reads.run(move || verify_values(&state)).await.map_err(|it| it.to_string()) }
+        });
+        self.serve_topic(history_size::TOPIC, move |()| {
+            let (collector, reads) = (Arc::clone(&collector), pool.clone());
+            async move {
+                reads.run(move || collector.measure_space()).await.map_err(|it| it.to_string())
+            }
+        });
     }
 
     /// Stops the node if its log lost acknowledged entries, or if the cluster is another application's.

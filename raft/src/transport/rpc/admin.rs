@@ -1,58 +1,55 @@
 //! Admin requests between members, which are unrelated to Raft. Examples are log lines and
 //! diagnostics.
 //!
-//! **Protocol.** Each frame on the admin channel is a request with a topic. The response is either
-//! bytes or an error message. Both are opaque to this module: the node registers a handler with
-//! [`RaftStore::set_query_handler`].
+//! **Protocol.** Each frame on the admin channel is a request of a [`Topic`]. The response is either
+//! bytes or an error message.
 //!
 //! **Limits.** A request is at most 64 KiB, and a response at most the size of a record. Up to
 //! [`CONCURRENCY_MAX`] requests per connection are handled concurrently, and the rest wait in the
 //! kernel's socket buffer. The channel has its own connection, so a large response never delays a
 //! vote or an entry.
-//!
-//! [`RaftStore::set_query_handler`]: crate::RaftStore::set_query_handler
 
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::pin;
-use std::sync::OnceLock;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{TryStreamExt, stream};
 use hearthdb_io::codec;
+use parking_lot::RwLock;
 
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
+use crate::transport::rpc::topic::Topic;
 
 /// Maximum number of requests handled concurrently per connection.
 const CONCURRENCY_MAX: usize = 4;
 
-/// A handler that takes a topic and a request, and returns a response or an error message.
-pub(crate) type AdminHandler =
-    Box<dyn Fn(String, Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
+/// Takes an encoded request, and returns the encoded response or an error message.
+type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + Send + Sync>;
 
-/// Dispatches admin requests from other members to the registered handlers.
+/// Dispatches admin requests to the handler of their topic.
 #[derive(Default)]
-pub(crate) struct AdminDispatcher {
-    node_handler: OnceLock<AdminHandler>,
-    /// Handler for the store's internal topics, which start with [`INTERNAL_TOPIC_PREFIX`].
-    store_handler: OnceLock<AdminHandler>,
-}
-
-/// Prefix of the store's internal topics.
-const INTERNAL_TOPIC_PREFIX: &str = "raft/";
+pub(crate) struct AdminDispatcher(RwLock<BTreeMap<&'static str, Handler>>);
 
 impl AdminDispatcher {
-    /// Registers the node's handler. Only the first call has an effect.
-    pub(crate) fn register_node_handler(&self, handler: AdminHandler) {
-        self.node_handler.get_or_init(|| handler);
-    }
-
-    /// Registers the handler for the store's internal topics. Only the first call has an effect.
-    pub(crate) fn register_store_handler(&self, handler: AdminHandler) {
-        self.store_handler.get_or_init(|| handler);
+    /// Makes `respond` handle the requests of `topic`.
+    pub(crate) fn register<Request: 'static, Response: Send + 'static, F>(
+        &self,
+        topic: Topic<Request, Response>,
+        respond: impl Fn(Request) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<Response, String>> + Send + 'static,
+    {
+        let (decode, encode) = (topic.request.decode, topic.response.encode);
+        let handler: Handler = Box::new(move |request| {
+            let response = decode(request).map(&respond);
+            Box::pin(async move { response?.await.and_then(|response| encode(&response)) })
+        });
+        self.0.write().insert(topic.name, handler);
     }
 
     /// Handles one request.
@@ -60,15 +57,10 @@ impl AdminDispatcher {
     /// # Errors
     /// Returns a human-readable error message.
     pub(crate) async fn handle(&self, topic: &str, request: Bytes) -> Result<Bytes, String> {
-        let handler = if topic.starts_with(INTERNAL_TOPIC_PREFIX) {
-            &self.store_handler
-        } else {
-            &self.node_handler
-        };
-        match handler.get() {
-            Some(handler) => handler(topic.to_owned(), request).await,
-            None => Err("the node is still starting".to_owned()),
-        }
+        let response = self.0.read().get(topic).map(|handler| handler(request));
+        let unknown =
+            || format!("the node is still starting, or too old for the request {topic:?}");
+        response.ok_or_else(unknown)?.await
     }
 
     /// Serves the requests of one member, sending each response as soon as it is ready.

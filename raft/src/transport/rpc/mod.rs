@@ -4,3 +4,4 @@ pub(crate) mod admin;
 pub(crate) mod link;
 pub(crate) mod message;
 pub(crate) mod single_call;
+pub(crate) mod topic;

@@ -56,7 +56,7 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
         table_scans::query_declared_tables(store),
-        table_scans::query_lists(store, search_indexes::TOPIC),
+        table_scans::query_lists(store, &search_indexes::TOPIC),
     );
     let mut status = status?;
     let may_read =

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use axum::http::Uri;
 use axum::response::Response;
-use bytes::Bytes;
 use hearthdb_api::diagnosis::{Diagnosis, OMISSIONS_FILE};
+use hearthdb_raft::{Encoding, Topic};
 use hearthdb_server::connections::parameters::Parameters;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::health;
@@ -23,7 +23,8 @@ use crate::api::cluster;
 use crate::openapi::errors;
 
 /// The topic of the peer RPC that requests a diagnosis.
-pub const TOPIC: &str = "diagnosis";
+pub(crate) const TOPIC: Topic<(), BTreeMap<String, String>> =
+    Topic::report("diagnosis", Encoding::JSON);
 /// Maximum time for a member to collect its diagnostics.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// An upper bound of the size of the log lines. The whole diagnosis stays well below the size limit of
@@ -61,22 +62,19 @@ pub(crate) async fn diagnose(caller: Caller, uri: Uri) -> Result<Response, Probl
     let _permit = node.diagnostics.try_acquire()?;
     let reservation =
         node.diagnostic_buffers.reserve(caller.principal_name(), 2 * LOGS_BYTES_MAX).await?;
-    let response = match member == node.name {
+    let files = match member == node.name {
         true => collect_local(node).await,
-        false => node.call_member(&member, TOPIC, Bytes::new(), RESPONSE_TIMEOUT).await,
+        false => node.call_member(&member, &TOPIC, &(), RESPONSE_TIMEOUT).await,
     };
-    let files = response.and_then(|response| {
-        serde_json::from_slice(&response)
-            .map_err(|error| format!("the member sent an invalid response: {error}"))
-    });
     let error = files.as_ref().err().cloned();
     let diagnosis = Diagnosis { node: member, files: files.unwrap_or_default(), error };
     reservation.into_response(&diagnosis)
 }
 
-/// Collects this node's diagnostics in the format exchanged between peers: a JSON object that maps
-/// file names to contents.
-pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String> {
+/// Collects this node's diagnostics, by file name.
+pub(crate) async fn collect_local(
+    node: &Arc<NodeState>,
+) -> Result<BTreeMap<String, String>, String> {
     let cluster = match cluster::collect_status(node).await {
         Ok(cluster) => serde_json::to_value(&cluster),
         Err(problem) => serde_json::from_str(&problem.to_json("")),
@@ -90,7 +88,7 @@ pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String
     let checks = health::ready_checks(node).await;
     let checks = checks.into_iter().chain(health::application_check(node));
     let metrics = node.encode_metrics().map(|text| shareable::metrics(&text));
-    let files = BTreeMap::from([
+    let files = [
         (OMISSIONS_FILE, OMISSIONS.to_owned()),
         ("node.json", node_json(node)),
         ("cluster.json", to_pretty_json(&cluster)),
@@ -100,8 +98,8 @@ pub(crate) async fn collect_local(node: &Arc<NodeState>) -> Result<Bytes, String
         ("logs.ndjson", node.diagnostics.recent_logs.shareable()),
         ("machine.txt", machine),
         ("disk.txt", disk),
-    ]);
-    serde_json::to_vec(&files).map(Into::into).map_err(|error| error.to_string())
+    ];
+    Ok(files.into_iter().map(|(name, text)| (name.to_owned(), text)).collect())
 }
 
 /// The identity and status of this node.

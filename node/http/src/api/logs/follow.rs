@@ -186,18 +186,13 @@ impl MemberLog {
         if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
             return PollResult::default();
         }
-        let response = async {
-            let request = rpc::encode_request(filter, self.position, lines_max)?;
-            let response = match self.name == node.name {
-                true => rpc::handle_request(&node.diagnostics.recent_logs, &request)?,
-                false => {
-                    node.call_member(&self.name, rpc::TOPIC, request, RESPONSE_TIMEOUT).await?
-                }
-            };
-            rpc::decode_response(&response)
+        let request = rpc::LogRequest::new(filter, self.position, lines_max);
+        let response = match self.name == node.name {
+            true => Ok(rpc::handle_request(&node.diagnostics.recent_logs, request)),
+            false => node.call_member(&self.name, &rpc::TOPIC, &request, RESPONSE_TIMEOUT).await,
         };
         let (member, mut notices) = (self.name.as_str(), Vec::new());
-        let lines = match response.await {
+        let lines = match response {
             Ok(LogSelection { lines, position, missed }) => {
                 self.position = Some(position);
                 if self.failed_at.take().is_some() {

@@ -4,10 +4,15 @@
 
 use bytes::Bytes;
 use hearthdb_monitoring::logs::recent::{LogPosition, LogQuery, LogSelection, RecentLogs};
+use hearthdb_raft::{Encoding, Topic};
 use serde::{Deserialize, Serialize};
 
 /// The topic of log requests between members.
-pub const TOPIC: &str = "logs";
+pub(crate) const TOPIC: Topic<LogRequest, LogSelection> = Topic::new(
+    "logs",
+    Encoding::JSON,
+    Encoding { encode: encode_response, decode: decode_response },
+);
 /// Maximum size of the lines in one response.
 const RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 
@@ -58,7 +63,7 @@ pub(super) struct Filter {
 
 /// A request for a member's log lines.
 #[derive(Debug, Serialize, Deserialize)]
-struct LogRequest {
+pub(crate) struct LogRequest {
     #[serde(flatten)]
     filter: Filter,
     /// The position after which to read: the process ID and the number of the next line.
@@ -73,25 +78,18 @@ struct ResponseHeader {
     missed: u64,
 }
 
-/// Encodes a request for the lines after `after`, or for the most recent lines.
-pub(super) fn encode_request(
-    filter: &Filter,
-    after: Option<LogPosition>,
-    lines_max: usize,
-) -> Result<Bytes, String> {
-    let after = after.map(|it| (it.process_started_us, it.next_line));
-    let request = LogRequest { filter: filter.clone(), after, lines_max };
-    serde_json::to_vec(&request).map(Into::into).map_err(|error| error.to_string())
+impl LogRequest {
+    /// Requests the lines after `after`, or the most recent lines.
+    pub(super) fn new(filter: &Filter, after: Option<LogPosition>, lines_max: usize) -> Self {
+        let after = after.map(|it| (it.process_started_us, it.next_line));
+        Self { filter: filter.clone(), after, lines_max }
+    }
 }
 
 /// Handles a request using the lines in `recent_logs`.
-///
-/// # Errors
-/// Fails if the request is malformed.
-pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result<Bytes, String> {
-    let LogRequest { filter, after, lines_max } =
-        serde_json::from_slice(request).map_err(|error| format!("invalid log request: {error}"))?;
-    let LogSelection { lines, position, missed } = recent_logs.select(&LogQuery {
+pub(crate) fn handle_request(recent_logs: &RecentLogs, request: LogRequest) -> LogSelection {
+    let LogRequest { filter, after, lines_max } = request;
+    recent_logs.select(&LogQuery {
         after: after
             .map(|(process, next)| LogPosition { process_started_us: process, next_line: next }),
         level: filter.level.into(),
@@ -99,23 +97,23 @@ pub(crate) fn handle_request(recent_logs: &RecentLogs, request: &[u8]) -> Result
         request_id: filter.request_id.as_deref(),
         lines_max,
         bytes_max: RESPONSE_BYTES_MAX,
-    });
+    })
+}
+
+fn encode_response(selection: &LogSelection) -> Result<Bytes, String> {
+    let LogSelection { ref lines, position, missed } = *selection;
     let header =
         ResponseHeader { position: (position.process_started_us, position.next_line), missed };
     let mut response = serde_json::to_string(&header).map_err(|error| error.to_string())?;
     response.reserve(lines.len() + 1);
     response.push('\n');
-    response.push_str(&lines);
+    response.push_str(lines);
     Ok(response.into())
 }
 
-/// Decodes a response.
-///
-/// # Errors
-/// Fails if the response is malformed.
-pub(super) fn decode_response(response: &[u8]) -> Result<LogSelection, String> {
+fn decode_response(response: Bytes) -> Result<LogSelection, String> {
     let invalid = |reason: String| format!("invalid response: {reason}");
-    let text = std::str::from_utf8(response).map_err(|error| invalid(error.to_string()))?;
+    let text = std::str::from_utf8(&response).map_err(|error| invalid(error.to_string()))?;
     let (header, lines) =
         text.split_once('\n').ok_or_else(|| invalid("missing header line".to_owned()))?;
     let ResponseHeader { position: (process, next), missed } =

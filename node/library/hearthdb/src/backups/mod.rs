@@ -28,7 +28,7 @@ use anyhow::Context;
 use bytes::Bytes;
 use hearthdb_monitoring::metrics::gauge;
 use hearthdb_monitoring::supervisor::Supervisor;
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::{Encoding, RaftStore, Topic};
 use hearthdb_s3::listing::{PREFIX, SUFFIX};
 use hearthdb_server::audit;
 use hearthdb_server::status::backups::{BackupTracker, unix_seconds};
@@ -202,10 +202,8 @@ async fn is_backup_writer(store: &RaftStore) -> bool {
     {
         // The follower has just reported its status: if it is slow now, assume that it writes the
         // backup.
-        let reason = store
-            .query_member(follower, TOPIC, Bytes::new(), QUERY_TIMEOUT)
-            .await
-            .unwrap_or_default();
+        let reason =
+            store.query_member(follower, &TOPIC, &(), QUERY_TIMEOUT).await.unwrap_or_default();
         if reason.is_empty() {
             return false;
         }
@@ -214,7 +212,7 @@ async fn is_backup_writer(store: &RaftStore) -> bool {
 }
 
 /// The RPC topic on which members query whether a peer can write a backup.
-pub(crate) const TOPIC: &str = "backup";
+pub(crate) const TOPIC: Topic<(), Bytes> = Topic::report("backup", Encoding::RAW);
 
 /// Returns the reason why this node cannot currently write a backup, or an empty string if it can.
 pub(crate) fn unavailable_reason(store: &RaftStore) -> String {

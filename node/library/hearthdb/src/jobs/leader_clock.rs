@@ -5,22 +5,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use hearthdb_raft::RaftStore;
-use hearthdb_server::status::jobs::wall_clock_ms;
+use hearthdb_raft::{Encoding, RaftStore, Topic};
 use tokio::time::Instant;
 
-/// The topic of the query that [`local_reading`] responds to.
-pub(crate) const TOPIC: &str = "wall_clock";
+/// A member's wall clock, in milliseconds since the Unix epoch.
+pub(crate) const TOPIC: Topic<(), u64> = Topic::report("wall_clock", Encoding::JSON);
 /// Maximum time to sleep until a wall time, because the clock may be corrected meanwhile.
 pub(crate) const SLEEP_MAX: Duration = Duration::from_secs(10);
 /// Time for which a reading, or the failure to get one, is used.
 pub(crate) const READING_TTL: Duration = Duration::from_secs(1);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-
-pub(crate) fn local_reading() -> Bytes {
-    wall_clock_ms().to_string().into()
-}
 
 /// The latest reading, and the time of its arrival.
 #[derive(Default)]
@@ -39,6 +33,5 @@ impl LeaderClock {
 }
 
 async fn query(raft: &RaftStore) -> Option<u64> {
-    let response = raft.query_member(raft.leader_id()?, TOPIC, Bytes::new(), QUERY_TIMEOUT).await;
-    serde_json::from_slice(&response.ok()?).ok()
+    raft.query_member(raft.leader_id()?, &TOPIC, &(), QUERY_TIMEOUT).await.ok()
 }

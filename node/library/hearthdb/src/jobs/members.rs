@@ -1,43 +1,15 @@
 //! The reports of the members about their application, and whether the cluster could lose this node.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::application_health::ApplicationState;
-use hearthdb_server::status::unready::{self, Unready};
-use serde::{Deserialize, Serialize};
+use hearthdb_server::status::unready::{self, HealthReport};
 
-/// The topic of the query that [`local_report`] responds to.
-pub(crate) const TOPIC: &str = unready::TOPIC;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A member's response to the query [`TOPIC`].
-#[derive(Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct HealthReport {
-    /// Whether the previous process ended without a shutdown.
-    pub(super) started_after_crash: bool,
-    pub(super) is_blocked: bool,
-    pub(super) is_set_up: bool,
-    /// Only the status of the cluster reads this.
-    pub(super) unready: Option<Unready>,
-    /// Whether it is not stopping.
-    pub(super) is_running: bool,
-    /// Whether it knows itself as a learner, and so claims precedence.
-    pub(super) is_learner: bool,
-    /// The cluster clock when this process began to compete for jobs, if it does.
-    #[serde(rename = "first_session")]
-    pub(super) started_ms: Option<u64>,
-    /// The locks of the singletons and queues that its release has.
-    pub(super) job_locks: Vec<String>,
-    /// The definitions of its schedules by name, if they are known.
-    pub(super) schedules: Option<BTreeMap<String, String>>,
-}
 
 /// A member, as this node sees it.
 #[derive(Default)]
@@ -84,14 +56,16 @@ pub(super) fn is_learner(raft: &RaftStore) -> bool {
 /// Queries all members, including this node.
 pub(super) async fn query_members(raft: &RaftStore) -> Vec<MemberHealth> {
     let members = raft.local_members().into_iter().map(|(id, member, is_voter)| async move {
-        let query = |topic| raft.query_member(id, topic, Bytes::new(), QUERY_TIMEOUT);
-        let (readiness, report) = tokio::join!(query(health::READINESS_TOPIC), query(TOPIC));
+        let (readiness, report) = tokio::join!(
+            raft.query_member(id, &health::READINESS_TOPIC, &(), QUERY_TIMEOUT),
+            raft.query_member(id, &unready::TOPIC, &(), QUERY_TIMEOUT),
+        );
         MemberHealth {
             name: member.name,
             is_this_node: id == raft.identity().node_id,
             is_voter,
             is_ready: readiness.is_ok_and(|state| state == health::READY),
-            report: report.ok().and_then(|json| serde_json::from_slice(&json).ok()),
+            report: report.ok(),
         }
     });
     join_all(Vec::from_iter(members)).await

@@ -105,7 +105,7 @@ fn rank<'a>(
 
 #[test]
 fn ranks_learners_first_and_then_healthy_nodes_that_started_later() {
-    use crate::jobs::members::HealthReport;
+    use hearthdb_server::status::unready::HealthReport;
 
     for (n2, position, previous, expected) in [
         ("voter", 0, 0, "n1 n2 n3"),

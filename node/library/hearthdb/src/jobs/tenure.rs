@@ -22,7 +22,7 @@ const OTHER_APPLICATION: &str = "the cluster has the name of another application
 pub(super) struct HolderRecord {
     /// The latest holder. A singleton removes it when it ends.
     running: Option<Holder>,
-    /// The [start](crate::jobs::members::HealthReport::started_ms) of the latest holder's process.
+    /// The [start](hearthdb_server::status::unready::HealthReport::started_ms) of the latest holder's process.
     #[serde(rename = "holder_first_session")]
     pub(super) holder_started_ms: Option<u64>,
     /// The recent interruptions of a singleton, and the cluster clock at the latest.

@@ -24,8 +24,7 @@ pub(crate) async fn wait(node: &NodeState, timeout: Duration) {
         let members = store.local_members().into_iter().filter(|(_, _, is_voter)| *is_voter);
         let (own, others): (Vec<_>, Vec<_>) =
             members.map(|(id, ..)| id).partition(|id| *id == store.identity().node_id);
-        let query =
-            |id: &u64| store.query_member(*id, READINESS_TOPIC, Bytes::new(), QUERY_TIMEOUT);
+        let query = |id: &u64| store.query_member(*id, &READINESS_TOPIC, &(), QUERY_TIMEOUT);
         let responses = join_all(others.iter().map(query)).await.into_iter();
         let states = responses.map(|response| response.unwrap_or_else(|_| UNREADY.into()));
         if own.is_empty() || !is_needed(&Vec::from_iter(states)) {

@@ -1,6 +1,7 @@
 //! Opens the store of a starting node.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -12,8 +13,9 @@ use hearthdb_server::request::health;
 use hearthdb_server::request::node_state::{ETCD_LIMITS_TOPIC, NodeState};
 use hearthdb_server::security::Security;
 use hearthdb_server::status::backups::{DOWNLOAD_TOPIC, REPORT_TOPIC};
-use hearthdb_server::status::{search_indexes, table_scans};
-use hearthdb_server::transactions::scheduler::{Scheduler, turns};
+use hearthdb_server::status::jobs::wall_clock_ms;
+use hearthdb_server::status::{search_indexes, table_scans, unready};
+use hearthdb_server::transactions::scheduler::Scheduler;
 use hearthdb_storage::disk::data_dir::stored_name;
 use prometheus::{IntGauge, Opts};
 use tokio::net::TcpListener;
@@ -23,6 +25,8 @@ use crate::config::options::NodeOptions;
 use crate::jobs::{leader_clock, members};
 use crate::node::recovery::bootstrap::has_backups;
 use crate::node::recovery::restore::restore_at_startup;
+
+const STARTING: &str = "the node is starting";
 
 /// Restores a backup or rejoins the cluster if the options say so, and opens the store.
 pub(super) async fn open_store(
@@ -87,61 +91,52 @@ pub(super) fn publish_store(
     node.cluster_id.get_or_init(|| HeaderValue::from_static(cluster_id.clone().leak()));
     node.backups.load(store);
     node.store.set(AdmissionGate::new(Arc::clone(store), options.admission))?;
-    // Use a weak reference, so that the store does not keep itself alive.
-    let weak_node = Arc::downgrade(node);
     let etcd_limits = options.etcd_limits;
-    let has_schedule = node.backups.interval.is_some();
-    store.set_query_handler(move |topic, request| {
-        let node = weak_node.upgrade();
-        let scheduler = Arc::clone(&scheduler);
-        async move {
-            let node = node.ok_or("the node is shutting down")?;
-            match &*topic {
-                ETCD_LIMITS_TOPIC => Ok(serde_json::json!(etcd_limits).to_string().into()),
-                health::READINESS_TOPIC => Ok(health::readiness(&node).await.into()),
-                leader_clock::TOPIC => Ok(leader_clock::local_reading()),
-                members::TOPIC => {
-                    let store = node.store.get().ok_or("the node is starting")?;
-                    Ok(serde_json::json!(members::local_report(&node, store)).to_string().into())
-                }
-                table_scans::TOPIC => {
-                    Ok(serde_json::json!(node.hosted.table_scans.list()).to_string().into())
-                }
-                search_indexes::TOPIC => {
-                    Ok(serde_json::json!(node.hosted.search_indexes.list()).to_string().into())
-                }
-                table_scans::STALE_TOPIC => {
-                    Ok(node.hosted.table_scans.is_stale().to_string().into())
-                }
-                table_scans::DECLARED_TOPIC => {
-                    // The setup may declare more.
-                    if health::setup_check(&node).is_some() {
-                        return Err("the application has not started".into());
-                    }
-                    let tables = node.hosted.tables.read();
-                    let prefixes = BTreeSet::from_iter(tables.iter().map(|table| &table.prefix));
-                    Ok(serde_json::json!(prefixes).to_string().into())
-                }
-                turns::TOPIC => scheduler.handle_member_request(&request).await,
-                backups::TOPIC if !has_schedule => Ok("it has no backup schedule".into()),
-                backups::TOPIC => {
-                    let store = node.store.get().ok_or("the node is starting")?;
-                    Ok(backups::unavailable_reason(store).into())
-                }
-                REPORT_TOPIC => {
-                    let report = *node.backups.report.lock();
-                    Ok(serde_json::json!(report).to_string().into())
-                }
-                DOWNLOAD_TOPIC => {
-                    let store = node.store.get().ok_or("the node is starting")?;
-                    node.backups.record_download(store).await;
-                    Ok(bytes::Bytes::new())
-                }
-                _ => routes::handle_member_request(&node, &topic, &request).await,
-            }
-        }
-    });
+    store.serve_topic(ETCD_LIMITS_TOPIC, move |()| ready(Ok(etcd_limits)));
+    scheduler.serve_members(store);
+    routes::serve_members(node, store);
+    serve_reports(node, store);
+    serve_backup_topics(node, store);
     tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");
     notify(&format!("READY=1\nSTATUS=member of cluster {cluster_id}"));
     Ok(())
+}
+
+/// Responds to the members' queries about this node and its application.
+fn serve_reports(node: &Arc<NodeState>, store: &RaftStore) {
+    store.serve_topic(leader_clock::TOPIC, |()| ready(Ok(wall_clock_ms())));
+    node.serve(store, health::READINESS_TOPIC, async |node, ()| {
+        Ok(health::readiness(&node).await.into())
+    });
+    node.serve(store, unready::TOPIC, async |node, ()| {
+        Ok(members::local_report(&node, node.store.get().ok_or(STARTING)?))
+    });
+    node.serve(store, search_indexes::TOPIC, async |node, ()| {
+        Ok(node.hosted.search_indexes.list())
+    });
+    node.serve(store, table_scans::TOPIC, async |node, ()| Ok(node.hosted.table_scans.list()));
+    node.serve(store, table_scans::STALE_TOPIC, async |node, ()| {
+        Ok(node.hosted.table_scans.is_stale())
+    });
+    node.serve(store, table_scans::DECLARED_TOPIC, async |node, ()| {
+        // The setup may declare more.
+        if health::setup_check(&node).is_some() {
+            return Err("the application has not started".into());
+        }
+        let tables = node.hosted.tables.read();
+        let prefixes = BTreeSet::from_iter(tables.iter().map(|table| table.prefix.clone()));
+        Ok(Vec::from_iter(prefixes))
+    });
+}
+
+fn serve_backup_topics(node: &Arc<NodeState>, store: &RaftStore) {
+    node.serve(store, REPORT_TOPIC, async |node, ()| Ok(*node.backups.report.lock()));
+    node.serve(store, backups::TOPIC, async |node, ()| match node.backups.interval {
+        Some(_) => Ok(backups::unavailable_reason(node.store.get().ok_or(STARTING)?).into()),
+        None => Ok("it has no backup schedule".into()),
+    });
+    node.serve(store, DOWNLOAD_TOPIC, async |node, ()| {
+        node.backups.record_download(node.store.get().ok_or(STARTING)?).await;
+        Ok(())
+    });
 }

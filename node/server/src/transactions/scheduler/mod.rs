@@ -22,13 +22,12 @@ mod busy_keys;
 pub(super) mod pending_writes;
 mod queue;
 pub(super) mod round;
-pub mod turns;
+mod turns;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use hearthdb_monitoring::metrics::counter;
 use hearthdb_raft::RaftStore;
 use hearthdb_state::command::key::KeyRange;
@@ -211,14 +210,16 @@ impl Scheduler {
         self.busy_keys.insert(key);
     }
 
-    /// Handles a member's request on [`turns::TOPIC`].
-    ///
-    /// # Errors
-    /// Fails if the request is malformed.
-    pub async fn handle_member_request(&self, request: &[u8]) -> Result<Bytes, String> {
-        turns::handle(request, &self.arbiter, &self.busy_keys).await?;
-        let revision = self.node.upgrade().and_then(|node| Some(node.store.get()?.revision()));
-        Ok(revision.map_or_default(|revision| revision.to_string().into()))
+    /// Handles the members' requests for turns, and their busy keys.
+    pub fn serve_members(self: Arc<Self>, store: &RaftStore) {
+        store.serve_topic(turns::TOPIC, move |message| {
+            let scheduler = Arc::clone(&self);
+            async move {
+                turns::handle(message, &scheduler.arbiter, &scheduler.busy_keys).await;
+                let node = scheduler.node.upgrade().ok_or("the node is shutting down")?;
+                Ok(node.store.get().ok_or("the node is starting")?.revision())
+            }
+        });
     }
 
     async fn join(

@@ -12,7 +12,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hearthdb_raft::{RaftStore, ReadError};
+use hearthdb_raft::{Encoding, RaftStore, ReadError, Topic};
 use hearthdb_state::command::key::{Key, KeyRange};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -21,8 +21,9 @@ use crate::transactions::scheduler::arbiter::{Arbiter, Holder, LEASE, Speed};
 use crate::transactions::scheduler::busy_keys::{self, BusyKeys};
 use crate::transactions::scheduler::round::SLOW_SLOT_TIME;
 
-/// The topic of the member RPC for turns and busy keys.
-pub const TOPIC: &str = "contention";
+/// The topic of the member RPC for turns and busy keys. The response is the member's revision.
+pub(super) const TOPIC: Topic<Message, u64> =
+    Topic::new("contention", Encoding::JSON, Encoding::JSON);
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which a node stops renewing its turn, in case its application is blocked.
 const RENEWAL_TIME_MAX: Duration = SLOW_SLOT_TIME.saturating_add(LEASE);
@@ -33,10 +34,10 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum size of the bounds in one message. As JSON, they fit into a member RPC.
 const ANNOUNCED_BYTES_MAX: usize = 12 << 10;
 
-/// A request between members, in JSON. The response is the member's revision.
+/// A request between members.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Message {
+pub(super) enum Message {
     /// Ends the turn of a queue, and waits for its next. The number is the age of its oldest
     /// transaction, in milliseconds.
     Wait(Holder, u32),
@@ -129,9 +130,8 @@ impl<'a> Turns<'a> {
 
     /// Returns the revision in the response, if any.
     async fn send(&self, member: u64, message: &Message, time_max: Duration) -> Option<u64> {
-        let request = serde_json::json!(message).to_string().into();
-        match self.store.query_member(member, TOPIC, request, time_max).await {
-            Ok(response) => serde_json::from_slice(&response).ok(),
+        match self.store.query_member(member, &TOPIC, message, time_max).await {
+            Ok(revision) => Some(revision),
             Err(reason) => {
                 tracing::debug!(member, reason, "failed to coordinate the writers of a busy key");
                 None
@@ -141,12 +141,8 @@ impl<'a> Turns<'a> {
 }
 
 /// Handles a [`Message`].
-pub(super) async fn handle(
-    request: &[u8],
-    arbiter: &Arbiter,
-    busy_keys: &BusyKeys,
-) -> Result<(), String> {
-    match serde_json::from_slice(request).map_err(|error| format!("invalid request: {error}"))? {
+pub(super) async fn handle(message: Message, arbiter: &Arbiter, busy_keys: &BusyKeys) {
+    match message {
         Message::Wait(holder, age_ms) => {
             arbiter.wait(holder, Duration::from_millis(age_ms.into())).await
         }
@@ -158,5 +154,4 @@ pub(super) async fn handle(
             }
         }
     }
-    Ok(())
 }
