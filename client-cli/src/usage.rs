@@ -1,14 +1,18 @@
 //! Parses the command line.
 
+use std::any::TypeId;
 use std::env;
 use std::error::Error as _;
 use std::ffi::OsString;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{Command, CommandFactory, FromArgMatches};
 use hearth_client::endpoint::EndpointError;
+use hearthdb_api::text::path::expand_path;
 
 use super::exit_report::ExitReport;
 use super::support::context_file::default_path;
@@ -45,7 +49,7 @@ where
     T: Into<OsString> + Clone,
 {
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
-    let matches = command
+    let matches = expand_paths(command)
         .try_get_matches_from(&args)
         .map_err(|error| hide_secrets(add_hint(error, &args), &args))?;
     let mut cli = Cli::from_arg_matches(&matches)?;
@@ -121,6 +125,15 @@ fn conflict(argument: &str, other: &str) -> Error {
 fn command() -> Command {
     // Any of the variables may hold a misplaced secret.
     without_empty_variables(Cli::command().mut_args(|arg| arg.hide_env_values(true)))
+}
+
+fn expand_paths(command: Command) -> Command {
+    command.mut_subcommands(expand_paths).mut_args(|arg| {
+        if arg.get_value_parser().type_id() != TypeId::of::<PathBuf>() {
+            return arg;
+        }
+        arg.value_parser(PathBufValueParser::new().try_map(expand_path))
+    })
 }
 
 fn without_empty_variables(command: Command) -> Command {

@@ -353,7 +353,7 @@ class Settings(Case):
 
         def resolve(variables, **arguments):
             variables = {f"HEARTH_{name}": value for name, value in variables.items()}
-            with mock.patch.dict(os.environ, variables, True,
+            with mock.patch.dict(os.environ, variables, True, HOME=str(sandbox.directory),
                                  XDG_CONFIG_HOME=str(sandbox.directory)):
                 return hearth.Client(**arguments)._transport
 
@@ -362,6 +362,7 @@ class Settings(Case):
             ({"ENDPOINTS": "e:1"}, {}, "e", None),
             ({"TOKEN_FILE": secret}, {"endpoints": "http://e:1"}, "e", "Bearer p"),
             ({"CONTEXT": "b"}, {}, "b", "Basic dTpw"),
+            ({"CONTEXT": "b\r", "TOKEN_FILE": "~/secret\r"}, {}, "b", "Bearer p"),
             ({"CONTEXT": "b", "TOKEN": "t", "TOKEN_FILE": secret}, {}, "b", "Bearer t"),
             ({"ENDPOINTS": "e:1", "TOKEN": "t"}, {"context": "b"}, "b", "Basic dTpw"),
             ({"TOKEN": "t", "USER": "u"}, {"token_file": secret}, "a", "Bearer p"),

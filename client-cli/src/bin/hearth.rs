@@ -2,13 +2,26 @@
 
 use std::process::ExitCode;
 
+use hearthdb_api::text::path::trim_variable;
 use hearthdb_cli::exit_report::ExitReport;
 use hearthdb_cli::support::output::Output;
 use hearthdb_cli::support::supervisor;
 use hearthdb_cli::{commands, usage};
 
+fn main() -> ExitCode {
+    for (name, value) in std::env::vars_os() {
+        let trimmed = trim_variable(value.clone());
+        #[allow(unsafe_code, reason = "clap reads the variables itself")]
+        if trimmed != value && name.as_encoded_bytes().starts_with(b"HEARTH_") {
+            // SAFETY: No other thread has started.
+            unsafe { std::env::set_var(name, trimmed) };
+        }
+    }
+    run()
+}
+
 #[tokio::main(flavor = "current_thread")]
-async fn main() -> ExitCode {
+async fn run() -> ExitCode {
     if let Some(exit_code) = supervisor::run_if_requested().await {
         return exit_code;
     }

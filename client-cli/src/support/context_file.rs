@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use hearth_client::endpoint::Endpoint;
 use hearthdb_api::text::file::read_text_file;
+use hearthdb_api::text::path::expand_path;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use crate::support::failure::Failure;
@@ -33,18 +34,22 @@ pub(crate) struct Context {
     pub(crate) endpoints: Vec<Endpoint>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) no_discovery: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "path")]
     pub(crate) ca: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "path")]
     pub(crate) cert: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "path")]
     pub(crate) key: Option<PathBuf>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "path")]
     pub(crate) token_file: Option<PathBuf>,
     #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "user_name")]
     pub(crate) user: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "path")]
     pub(crate) password_file: Option<PathBuf>,
+}
+
+fn path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<PathBuf>, D::Error> {
+    expand_path(PathBuf::deserialize(deserializer)?).map(Some).map_err(de::Error::custom)
 }
 
 fn user_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {

@@ -38,7 +38,7 @@ def resolve(arguments: Json) -> Json:
         names -= {"user", *PASSWORD}
     if given & PASSWORD or ":" in arguments.get("user", ""):
         names -= PASSWORD
-    settings = present(**{name: os.getenv(f"HEARTH_{name.upper()}") or None for name in names})
+    settings = present(**{name: _variable(name.upper()) or None for name in names})
     settings |= arguments
     # Explicit endpoints must not receive the token of the current context.
     if "endpoints" in settings and "context" not in settings:
@@ -52,10 +52,16 @@ def resolve(arguments: Json) -> Json:
     return {name: context[name] for name in names & context.keys()} | settings
 
 
+def _variable(name: str) -> str | None:
+    """An environment file with CRLF line ends leaves a carriage return in each value."""
+    value = os.getenv(f"HEARTH_{name}")
+    return value and value.removesuffix("\r")
+
+
 def _check_selection() -> None:
     """Rejects variables that would send requests to an unintended cluster."""
     names = "ENDPOINTS", "CONTEXT"
-    values = [os.getenv(f"HEARTH_{name}") for name in names]
+    values = [_variable(name) for name in names]
     if all(values):
         raise ValueError("HEARTH_ENDPOINTS and HEARTH_CONTEXT are both set: unset one")
     if any(values):
@@ -156,7 +162,7 @@ def _secret(settings: Json, kind: str) -> str | None:
     if settings.get(kind) or (path := settings.get(f"{kind}_file")) is None:
         return settings.get(kind)
     try:
-        with open(path, "rb") as file:
+        with open(os.path.expanduser(path), "rb") as file:
             secret = file.read(SECRET_BYTES_MAX + 1)
     except OSError as error:
         # The path is not shown, because it may be the secret itself.
@@ -182,7 +188,8 @@ def _decode(data: bytes) -> str:
 
 
 def tls(settings: Json) -> ssl.SSLContext:
-    ca, cert, key = (settings.get(name) or None for name in ("ca", "cert", "key"))
+    ca, cert, key = (os.path.expanduser(settings.get(name) or "") or None
+                     for name in ("ca", "cert", "key"))
     try:
         context = ssl.create_default_context(cafile=ca)
     except OSError as error:
@@ -211,7 +218,7 @@ def timeout() -> float:
 
 
 def fence() -> str | None:
-    text = os.getenv("HEARTH_FENCE") or None
+    text = _variable("FENCE") or None
     if text and not re.fullmatch(r"[!-~]+/[0-9]+", text):
         raise ValueError(f"invalid HEARTH_FENCE {text!r}: use LOCK/TOKEN, such as jobs/17")
     return text

@@ -3,6 +3,7 @@
 //! a spelling means the same wherever it is typed.
 
 pub mod file;
+pub mod path;
 pub mod quantity;
 pub mod time;
 

@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use anyhow::{Context, ensure};
+use hearthdb_api::text::path::expand_path;
 #[cfg(feature = "s3")]
 use hearthdb_s3::Location;
 #[cfg(feature = "s3")]
@@ -38,7 +39,7 @@ impl FromStr for BackupLocation {
 
     fn from_str(text: &str) -> Result<Self, String> {
         if !is_url(text) {
-            return Ok(Self::Path(text.into()));
+            return expand_path(text.into()).map(Self::Path);
         }
         #[cfg(feature = "s3")]
         return text.parse().map(Self::S3);

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use hearthdb_api::text::path::{expand_path, trim_variable};
 
 use crate::config::error::{ConfigError, clap_error};
 use crate::config::layers::{collect_flags, read_config_file};
@@ -176,7 +177,8 @@ fn parse_action(
             sources.insert(id, Source::Flag);
         }
     }
-    let env_value = |name: &OsStr| variable(name).filter(|value| !value.is_empty());
+    let env_value =
+        |name: &OsStr| variable(name).map(trim_variable).filter(|value| !value.is_empty());
     let mut warnings = Vec::new();
     // `command_arg_count` is the number of leading arguments that name the command.
     let (flags, command_arg_count) = match matches.subcommand() {
@@ -196,7 +198,10 @@ fn parse_action(
             let entries = match (&cli.config, env_value(CONFIG_VARIABLE.as_ref())) {
                 (Some(path), _) => read(path, path.display().to_string())?,
                 (None, Some(path)) => {
-                    read(path.as_ref(), format!("{CONFIG_VARIABLE}: {}", path.display()))?
+                    let label = format!("{CONFIG_VARIABLE}: {}", path.display());
+                    let path = expand_path(path.into())
+                        .map_err(|reason| ConfigError(format!("{label}: {reason}")))?;
+                    read(&path, label)?
                 }
                 (None, None) => Vec::new(),
             };

@@ -58,6 +58,23 @@ fn parse_error(variables: &[(&str, &str)], args: &[&str]) -> String {
     error
 }
 
+#[test]
+fn reads_a_file_and_variables_as_windows_saves_them() {
+    let text = "\u{feff}data_dir = '~/x'\r\n[backup]\r\nage_max = '1.5 hours'\r\n";
+    let file = file("");
+    let utf16 = Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes));
+    std::fs::write(file.path(), utf16).unwrap();
+    let path = format!("{}\r", file.path().display());
+    let variables =
+        [("HEARTH_CONFIG", path.as_str()), ("HEARTH_NAME", "a\r"), ("HEARTH_JOIN", "\r")];
+    let printed = print_config(&variables, &[]);
+    let data_dir = std::env::home_dir().unwrap().join("x");
+    assert_has_line(&printed, &format!("data_dir = {data_dir:?}"));
+    assert_has_line(&printed, "name = \"a\"");
+    assert_has_line(&printed, "age_max = \"1h 30m\"");
+    assert!(parse_error(&[], &["--backup-interval=30M"]).contains("m for minutes"));
+}
+
 #[cfg(feature = "completions")]
 #[test]
 fn completions_and_man_pages_cover_settings_and_subcommands() {

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::FromArgMatches;
+use hearthdb_api::text::path::expand_path;
 
 use crate::config::error::{ConfigError, clap_error};
 use crate::config::options::NodeOptions;
@@ -173,6 +174,8 @@ impl Config {
         let mut warnings = Vec::new();
         if let Some(path) = &self.file {
             let label = path.display().to_string();
+            let path = &expand_path(path.clone())
+                .map_err(|reason| ConfigError(format!("{label}: {reason}")))?;
             let is_store_only = flags.iter().any(|flag| flag == "--store-only");
             let entries =
                 layers::read_config_file(program, path, &label, is_store_only, &mut warnings)?;

@@ -2,8 +2,8 @@
 //! does not start.
 
 use std::ffi::{OsStr, OsString};
-use std::path::{Path, PathBuf};
 
+use hearthdb_api::text::path::{expand_path, trim_variable};
 use hearthdb_monitoring::logs::recent::RecentLogLimits;
 use hearthdb_monitoring::logs::{LogConfig, LogFormat};
 use hearthdb_storage::disk::data_dir::stored_name;
@@ -24,22 +24,24 @@ pub(crate) fn find(
     }
     let given = |id: &str| {
         let name = format!("HEARTH_{}", id.to_ascii_uppercase());
-        flag_value(args, id).or_else(|| variable(&name).filter(|value| !value.is_empty()))
+        flag_value(args, id)
+            .or_else(|| variable(&name).map(trim_variable).filter(|value| !value.is_empty()))
     };
-    // A file that cannot be read is the error to report.
-    let entries = given("config").and_then(|path| file::read(path.as_ref()).ok());
+    // A path or a file that cannot be used is the error to report.
+    let as_path = |text: OsString| expand_path(text.into()).ok();
+    let entries = given("config").and_then(|path| file::read(&as_path(path)?).ok());
     let entries = entries.unwrap_or_default();
     let value = |id: &str| {
         let entry = entries.iter().find(|entry| entry.key == id);
         given(id).or_else(|| entry?.values.first().map(OsString::from))
     };
     let format = value("log_format").and_then(|text| text.to_str()?.parse::<LogFormat>().ok());
-    let dir = value("log_dir").map(PathBuf::from);
+    let dir = value("log_dir").and_then(as_path);
     if format.is_none() && dir.is_none() {
         return None;
     }
     let name = value("name").map(|name| name.to_string_lossy().escape_debug().to_string());
-    let stored = || stored_name(Path::new(&value("data_dir")?)).ok().flatten();
+    let stored = || stored_name(&as_path(value("data_dir")?)?).ok().flatten();
     Some(LogConfig {
         level: "error".to_owned(),
         format: format.unwrap_or(LogFormat::Text),

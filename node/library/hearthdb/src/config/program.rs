@@ -2,7 +2,9 @@
 
 use std::any::Any;
 
+use clap::builder::{PathBufValueParser, TypedValueParser, ValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Command};
+use hearthdb_api::text::path::expand_path;
 
 use crate::config::error::ConfigError;
 use crate::config::help;
@@ -109,7 +111,7 @@ impl Program {
     /// Adds the application's settings, with their groups, to `command`.
     pub(crate) fn extend(&self, command: Command) -> Command {
         let application = (self.augment)(Command::new("keys"));
-        command.args(self.application_keys()).groups(application.get_groups())
+        expand_paths(command.args(self.application_keys()).groups(application.get_groups()))
     }
 
     /// Returns the record of where the settings come from, which is still empty.
@@ -135,4 +137,16 @@ impl Program {
         }
         sections
     }
+}
+
+/// Lets [`expand_path`] parse every path that has no parser of its own.
+fn expand_paths(command: Command) -> Command {
+    // Parsers have no other identity.
+    let default = format!("{:?}", ValueParser::path_buf());
+    command.mut_subcommands(expand_paths).mut_args(|arg| {
+        if format!("{:?}", arg.get_value_parser()) != default {
+            return arg;
+        }
+        arg.value_parser(PathBufValueParser::new().try_map(expand_path))
+    })
 }
