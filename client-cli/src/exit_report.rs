@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::commands::Cli;
 use crate::support::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
-use crate::support::output::{Colour, Format, colourize, colours_enabled, redact};
+use crate::support::output::{Format, RED, redact};
 
 /// Exit code when the key does not exist.
 const EXIT_KEY_NOT_FOUND: u8 = 3;
@@ -135,8 +135,8 @@ impl ExitReport {
 fn print_error(text: &str) {
     let mut stderr = io::stderr().lock();
     let text = match text.strip_prefix(ERROR_PREFIX) {
-        Some(rest) if colours_enabled(&stderr) => colourize(Colour::Red, ERROR_PREFIX) + rest,
-        _ => text.to_owned(),
+        Some(rest) => format!("{}{rest}", RED.for_stderr().apply_to(ERROR_PREFIX)),
+        None => text.to_owned(),
     };
     // If stderr is closed, there is nowhere to report the error.
     let _ = stderr.write_all(text.as_bytes());

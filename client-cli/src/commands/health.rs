@@ -15,8 +15,7 @@ use tokio::task::JoinSet;
 
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
-use crate::support::output::{Colour, Format, Output};
-use crate::support::text::escape_control_chars;
+use crate::support::output::{Format, GREEN, Output, PLAIN, RED};
 use crate::support::warning::Warning;
 
 /// Probes all endpoints concurrently. Fails if any is not ready or if they belong to different
@@ -95,7 +94,7 @@ impl Health {
             output.json(&results)?;
         } else {
             for line in &results {
-                output.line(&line.format_line(output))?;
+                line.print(output)?;
             }
             // The endpoints of one cluster report the same.
             let mut printed = Vec::new();
@@ -271,30 +270,23 @@ impl EndpointHealth {
         }
     }
 
-    /// Formats a line such as `127.0.0.1:8080 is healthy (2 ms)` or
+    /// Prints a line such as `127.0.0.1:8080 is healthy (2 ms)` or
     /// `127.0.0.1:8080 is unreachable: connection refused`.
-    fn format_line(&self, output: &Output<'_>) -> String {
-        let endpoint = escape_control_chars(&self.endpoint);
+    fn print(&self, output: &mut Output<'_>) -> Result<(), Failure> {
         let latency = self.took_ms.map_or_default(|ms| format!(" ({:.0} ms)", ms.ceil()));
-        if self.healthy {
-            return format!("{endpoint} is {}{latency}", output.paint(Colour::Green, "healthy"));
-        }
-        if let [FailedCheck { name, reason }] = &self.failing[..]
-            && name == REACHABILITY_CHECK
-        {
-            return format!(
-                "{endpoint} {}: {}",
-                output.paint(Colour::Red, "is unreachable"),
-                escape_control_chars(reason)
-            );
-        }
-        let failing = self.failing.iter().map(|check| format!("{}: {}", check.name, check.reason));
-        let failing = failing.collect::<Vec<_>>().join("; ");
-        format!(
-            "{endpoint} is {}: {}{latency}",
-            output.paint(Colour::Red, "unhealthy"),
-            escape_control_chars(&failing)
-        )
+        let (style, state, detail) = match &self.failing[..] {
+            _ if self.healthy => (GREEN, "healthy", latency),
+            [FailedCheck { name, reason }] if name == REACHABILITY_CHECK => {
+                (RED, "unreachable", format!(": {reason}"))
+            }
+            failing => {
+                let checks =
+                    failing.iter().map(|check| format!("{}: {}", check.name, check.reason));
+                (RED, "unhealthy", format!(": {}{latency}", Vec::from_iter(checks).join("; ")))
+            }
+        };
+        let subject = format!("{} is ", self.endpoint);
+        output.styled_line(&[(PLAIN, &subject), (style, state), (PLAIN, &detail)])
     }
 }
 

@@ -5,26 +5,16 @@ use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::logs::{LogEvent, LogLine, LogsOptions};
+use hearthdb_api::text::colours::node_style;
 use serde_json::Value;
 
 use crate::support::duration;
 use crate::support::failure::Failure;
-use crate::support::output::{Colour, Format, Output};
-use crate::support::text::escape_control_chars;
+use crate::support::output::{Format, Output, PLAIN, RED, YELLOW};
 
 /// The server's maximum number of recent lines, and the default where a person reads them.
 const LINES_MAX: u64 = 10_000;
 const TERMINAL_LINES: u64 = 1000;
-/// Colours assigned to nodes. All are readable on both dark and light backgrounds.
-const NODE_COLOURS: [Colour; 7] = [
-    Colour::Cyan,
-    Colour::Yellow,
-    Colour::Magenta,
-    Colour::Green,
-    Colour::Blue,
-    Colour::BrightMagenta,
-    Colour::BrightCyan,
-];
 /// Fields that have a fixed position in a formatted line.
 const FIXED_FIELDS: [&str; 5] = ["timestamp", "level", "node", "target", "message"];
 
@@ -89,11 +79,7 @@ impl Logs {
             };
             match event {
                 LogEvent::Line(line) if output.format == Format::Json => output.line(&line.json)?,
-                LogEvent::Line(line) => {
-                    let text =
-                        format_line(&line, &mut nodes, |colour, text| output.paint(colour, text));
-                    output.line(&text)?;
-                }
+                LogEvent::Line(line) => print_line(&line, &mut nodes, output)?,
                 LogEvent::Opened(endpoint) if is_reconnecting => {
                     is_reconnecting = false;
                     output.note(&format!("reconnected to {endpoint}"));
@@ -112,32 +98,25 @@ impl Logs {
     }
 }
 
-/// Formats a line as `TIME LEVEL NODE TARGET: MESSAGE name=value …`, like a node's text log.
+/// Prints a line as `TIME LEVEL NODE TARGET: MESSAGE name=value …`, like a node's text log.
 /// `nodes` lists the nodes seen so far, so that each keeps its colour.
-fn format_line(
+fn print_line(
     line: &LogLine,
     nodes: &mut Vec<String>,
-    paint: impl Fn(Colour, &str) -> String,
-) -> String {
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     let text = |name: &str| line.fields.get(name).and_then(Value::as_str).unwrap_or_default();
     let node = text("node");
     let index = nodes.iter().position(|known| known == node).unwrap_or_else(|| {
         nodes.push(node.to_owned());
         nodes.len() - 1
     });
-    let level = format!("{:>5}", text("level"));
-    let level = match text("level") {
-        "ERROR" => paint(Colour::Red, &level),
-        "WARN" => paint(Colour::BrightYellow, &level),
-        _ => escape_control_chars(&level),
+    let level_style = match text("level") {
+        "ERROR" => RED,
+        "WARN" => YELLOW,
+        _ => PLAIN,
     };
-    let mut formatted = format!(
-        "{} {level} {} {}: {}",
-        escape_control_chars(text("timestamp")),
-        paint(NODE_COLOURS[index % NODE_COLOURS.len()], &escape_control_chars(node)),
-        escape_control_chars(text("target")),
-        escape_control_chars(text("message")),
-    );
+    let mut rest = format!(" {}: {}", text("target"), text("message"));
     for (name, value) in
         line.fields.iter().filter(|(name, _)| !FIXED_FIELDS.contains(&name.as_str()))
     {
@@ -148,18 +127,22 @@ fn format_line(
             // This quotes the remaining strings.
             other => other.to_string(),
         };
-        formatted.push_str(&escape_control_chars(&format!(" {name}={value}")));
+        rest += &format!(" {name}={value}");
     }
-    formatted
+    output.styled_line(&[
+        (PLAIN, text("timestamp")),
+        (level_style, &format!(" {:>5} ", text("level"))),
+        (node_style(index), node),
+        (PLAIN, &rest),
+    ])
 }
 
 #[cfg(test)]
 mod tests {
     use hearth_client::mock_server::{Reply, StreamEnd, rejection};
 
-    use super::{LogLine, format_line};
+    use super::{Format, LogLine, Output, print_line};
     use crate::commands::tests::Transcript;
-    use crate::support::output::colourize;
 
     const LINES: &str = r#"{"timestamp":"2026-01-31T12:00:00.000001Z","level":"INFO","target":"hearth_node::node","node":"n1","message":"the store is open","node_id":1}
 {"timestamp":"2026-01-31T12:00:01.000001Z","level":"ERROR","target":"hearth_raft","node":"n2","message":"one\ntwo","cause":"disk full","peer":"n1"}
@@ -183,7 +166,12 @@ mod tests {
         let mut nodes = Vec::new();
         for (node, colour) in [("n1", 36), ("n2", 33), ("n1", 36)] {
             let fields = serde_json::Map::from_iter([("node".to_owned(), node.into())]);
-            let text = format_line(&LogLine { fields, json: String::new() }, &mut nodes, colourize);
+            let mut bytes = Vec::new();
+            let mut output = Output::to_writers(Format::Table, &mut bytes, std::io::sink());
+            output.coloured = true;
+            print_line(&LogLine { fields, json: String::new() }, &mut nodes, &mut output).unwrap();
+            drop(output);
+            let text = String::from_utf8(bytes).unwrap();
             assert!(text.contains(&format!("\x1b[{colour}m{node}\x1b[0m")), "{text:?}");
         }
     }

@@ -11,7 +11,7 @@ use hearth_client::cluster::{
 
 use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
-use crate::support::output::{Colour, Format, Output};
+use crate::support::output::{Format, Output, RED, YELLOW};
 use crate::support::text::{escape_control_chars, format_size, format_time_ms, shell_quote};
 use crate::support::warning::Warning;
 
@@ -90,25 +90,25 @@ impl Status {
             warning.print(output)?;
         }
         for member in cluster.members.iter().filter(|it| is_quarantined(it)) {
-            let name = escape_control_chars(&member.name);
-            let heading = output.paint(Colour::Red, &format!("{name} IS QUARANTINED: "));
-            output.line(&(heading + "its data is damaged. Run `hearth health` for the cause"))?;
+            let heading = format!("{} IS QUARANTINED", member.name);
+            output.alert(
+                RED,
+                &heading,
+                "its data is damaged. Run `hearth health` for the cause",
+            )?;
         }
         for member in &cluster.members {
-            let name = escape_control_chars(&member.name);
+            let name = &member.name;
             let plural = |count| if count == 1 { "" } else { "s" };
             if let Some(free) = member.disk_free_bytes.filter(|_| member.disk_low) {
-                let heading = output.paint(Colour::Red, &format!("{name} IS LOW ON DISK SPACE: "));
-                let free = format_size(free);
-                output.line(&format!("{heading}{free} is less than storage.disk_free_min"))?;
+                let text = format!("{} is less than storage.disk_free_min", format_size(free));
+                output.alert(RED, &format!("{name} IS LOW ON DISK SPACE"), &text)?;
             }
             if let Some(skew_ms) = member.clock_skew_ms {
-                let heading =
-                    output.paint(Colour::Yellow, &format!("THE CLOCK OF {name} IS WRONG: "));
                 let side = if skew_ms > 0 { "ahead of" } else { "behind" };
                 let skew = format_whole_seconds(skew_ms.unsigned_abs());
-                output
-                    .line(&format!("{heading}it is {skew} {side} the other members. Check NTP"))?;
+                let text = format!("it is {skew} {side} the other members. Check NTP");
+                output.alert(YELLOW, &format!("THE CLOCK OF {name} IS WRONG"), &text)?;
             }
             if let Some(count) = member.repairs {
                 let files = format!("{count} damaged file{}", plural(count));
@@ -122,31 +122,27 @@ impl Status {
             }
             if let Some(count) = member.lost_values {
                 let heading =
-                    format!("{name} HAS {count} LOST VALUE{}: ", plural(count).to_uppercase());
+                    format!("{name} HAS {count} LOST VALUE{}", plural(count).to_uppercase());
                 let remedy = "no member supplied a copy. Its log names the keys";
-                output.line(&(output.paint(Colour::Red, &heading) + remedy))?;
+                output.alert(RED, &heading, remedy)?;
             }
         }
         print_damaged_histories(&cluster.members, output)?;
         output.line("")?;
         if let Some(reason) = &cluster.removed {
-            let heading =
-                format!("{} IS NO LONGER A MEMBER: ", escape_control_chars(&cluster.node));
-            return output
-                .line(&(output.paint(Colour::Red, &heading) + &escape_control_chars(reason)));
+            return output.alert(RED, &format!("{} IS NO LONGER A MEMBER", cluster.node), reason);
         }
-        let quorum_warning =
-            if is_quorum_lost { output.paint(Colour::Red, "QUORUM LOST: ") } else { String::new() };
-        output.line(&(quorum_warning + &summary(cluster)))?;
+        if is_quorum_lost {
+            output.alert(RED, "QUORUM LOST", &summary(cluster))?;
+        } else {
+            output.line(&summary(cluster))?;
+        }
         if let Some(line) = describe_applications(cluster) {
             output.line(&escape_control_chars(&line))?;
         }
         for node in &cluster.stale_release_nodes {
-            let heading = format!("{} RUNS A STALE RELEASE: ", escape_control_chars(node));
-            output.line(&format!(
-                "{}two later ones have started, so it runs no backfill or is not ready. Deploy the newest",
-                output.paint(Colour::Yellow, &heading)
-            ))?;
+            let text = "two later ones have started, so it runs no backfill or is not ready. Deploy the newest";
+            output.alert(YELLOW, &format!("{node} RUNS A STALE RELEASE"), text)?;
         }
         if let Some(quota) = cluster.quota {
             let data = format_usage(quota.data_bytes, quota.data_bytes_max);
@@ -169,11 +165,11 @@ impl Status {
                 hold.unwrap_or_default()
             )))?;
             if let Some(shortfall) = history.shortfall_ms.map(format_whole_seconds) {
-                let heading = output.paint(Colour::Yellow, "THE HISTORY IS SHORT: ");
-                output.line(&format!(
-                    "{heading}it lacks {shortfall} of its retention. Add disk space, or raise \
+                let text = format!(
+                    "it lacks {shortfall} of its retention. Add disk space, or raise \
                      history.bytes_max"
-                ))?;
+                );
+                output.alert(YELLOW, "THE HISTORY IS SHORT", &text)?;
             }
         }
         if let Some(backup) = &cluster.backup {
@@ -195,10 +191,8 @@ fn print_damaged_histories(members: &[Member], output: &mut Output<'_>) -> Resul
     let mut revisions = Vec::new();
     for member in members {
         if let Some(revision) = member.damaged_history_revision {
-            let name = escape_control_chars(&member.name);
-            let heading = output.paint(Colour::Red, &format!("THE HISTORY OF {name} IS DAMAGED: "));
-            output
-                .line(&format!("{heading}it cannot read some changes up to revision {revision}"))?;
+            let text = format!("it cannot read some changes up to revision {revision}");
+            output.alert(RED, &format!("THE HISTORY OF {} IS DAMAGED", member.name), &text)?;
             revisions.push(revision);
         }
     }
@@ -300,16 +294,18 @@ fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Fa
     match backup.state {
         BackupState::Disabled => {}
         BackupState::Stale | BackupState::None => {
-            let heading = output.paint(Colour::Yellow, "NO RECENT BACKUP: ");
             let or =
                 backup.interval_ms.map_or(", or set backup.directory and backup.interval", |_| "");
-            output.line(&format!("{heading}{text}. Run `hearth backup save`{or}"))?;
+            output.alert(
+                YELLOW,
+                "NO RECENT BACKUP",
+                &format!("{text}. Run `hearth backup save`{or}"),
+            )?;
         }
         _ => output.line(&format!("backup: {text}"))?,
     }
     for node in &backup.failing {
-        let heading = format!("{} CANNOT WRITE BACKUPS: ", escape_control_chars(node));
-        output.line(&(output.paint(Colour::Yellow, &heading) + "its log has the cause"))?;
+        output.alert(YELLOW, &format!("{node} CANNOT WRITE BACKUPS"), "its log has the cause")?;
     }
     Ok(())
 }

@@ -2,13 +2,12 @@
 
 use super::rows::{Cell, make_unique};
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output};
-use crate::support::text::escape_control_chars;
+use crate::support::output::{Format, Output, StreamingTable};
 
 /// Number of rows that are aligned together. Later columns can only become wider.
 const ALIGNED_ROWS: usize = 1000;
 /// A longer cell shifts the rest of its line, instead of widening its column.
-pub(crate) const WIDTH_MAX: usize = 60;
+const WIDTH_MAX: usize = 60;
 
 /// The format of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,9 +36,7 @@ pub(crate) struct Printer {
     is_header_written: bool,
     /// The rows of a table that are not written yet.
     pending: Vec<Vec<String>>,
-    widths: Vec<usize>,
-    /// Whether each column has only numbers and nulls so far.
-    is_numeric: Vec<bool>,
+    table: StreamingTable,
 }
 
 impl Printer {
@@ -48,19 +45,16 @@ impl Printer {
             make_unique(&mut names);
         }
         let format_name = |name: &String| match layout {
-            Layout::Table => escape_control_chars(name),
+            Layout::Table => name.clone(),
             Layout::Csv => quote_csv(name),
             Layout::Json => Cell::Text(name.into()).to_json(),
         };
         let names = Vec::from_iter(names.iter().map(format_name));
-        Self {
-            layout,
-            is_header_written: false,
-            pending: Vec::new(),
-            widths: names.iter().map(|name| name.chars().count().min(WIDTH_MAX)).collect(),
-            is_numeric: vec![true; names.len()],
-            names,
-        }
+        let mut table = StreamingTable::new(&names);
+        table.width_max = WIDTH_MAX;
+        // Until a column has something other than numbers and nulls.
+        table.is_right_aligned.fill(true);
+        Self { layout, names, is_header_written: false, pending: Vec::new(), table }
     }
 
     pub(crate) fn row(
@@ -81,50 +75,45 @@ impl Printer {
                 let members =
                     self.names.iter().zip(cells).filter(|(_, cell)| **cell != Cell::Absent);
                 let members = members.map(|(name, cell)| format!("{name}:{}", cell.to_json()));
-                output.line(&format!("{{{}}}", Vec::from_iter(members).join(",")))
+                output.json_text(&format!("{{{}}}", Vec::from_iter(members).join(",")))
             }
         }
     }
 
     /// Writes the header and the pending rows. Call it after the last row.
     pub(crate) fn flush(&mut self, output: &mut Output<'_>) -> Result<(), Failure> {
-        if !std::mem::replace(&mut self.is_header_written, true) {
-            match self.layout {
-                Layout::Table => output.line(&self.align(&self.names))?,
-                Layout::Csv => output.line(&self.names.join(","))?,
-                Layout::Json => {}
-            }
+        let is_header_due = !std::mem::replace(&mut self.is_header_written, true);
+        match self.layout {
+            Layout::Table => self.table.write(std::mem::take(&mut self.pending), output),
+            Layout::Csv if is_header_due => output.line(&self.names.join(",")),
+            Layout::Csv | Layout::Json => Ok(()),
         }
-        std::mem::take(&mut self.pending).iter().try_for_each(|row| output.line(&self.align(row)))
     }
 
     fn add_pending(&mut self, cells: &[Cell<'_>]) {
-        let mut row = Vec::new();
-        for (position, cell) in cells.iter().enumerate() {
-            let text = to_display(cell);
-            let width = text.chars().count().min(WIDTH_MAX);
-            self.widths[position] = self.widths[position].max(width);
-            self.is_numeric[position] &=
-                matches!(cell, Cell::Number(_) | Cell::Null | Cell::Absent);
-            row.push(text);
+        for (is_right_aligned, cell) in self.table.is_right_aligned.iter_mut().zip(cells) {
+            *is_right_aligned &= matches!(cell, Cell::Number(_) | Cell::Null | Cell::Absent);
         }
-        self.pending.push(row);
-    }
-
-    fn align(&self, row: &[String]) -> String {
-        let mut line = String::new();
-        for ((text, width), is_numeric) in row.iter().zip(&self.widths).zip(&self.is_numeric) {
-            line +=
-                &if *is_numeric { format!("{text:>width$}  ") } else { format!("{text:width$}  ") };
-        }
-        line.trim_end().to_owned()
+        self.pending.push(cells.iter().map(to_display).collect());
     }
 }
 
-/// Returns a cell for a person, on one line.
-pub(crate) fn to_display(cell: &Cell<'_>) -> String {
+/// Prints one row, with a line for each of its columns.
+pub(crate) fn print_record(
+    names: &[String],
+    cells: &[Cell<'_>],
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    let mut table = StreamingTable::without_header(2);
+    table.width_max = WIDTH_MAX;
+    let lines = names.iter().zip(cells).map(|(name, cell)| [name.clone(), to_display(cell)]);
+    table.write(lines.collect(), output)
+}
+
+/// Returns a cell for a person.
+fn to_display(cell: &Cell<'_>) -> String {
     let placeholder = if *cell == Cell::Absent { "(none)" } else { "NULL" };
-    escape_control_chars(&cell.to_text().unwrap_or(placeholder.into()))
+    cell.to_text().unwrap_or(placeholder.into()).into_owned()
 }
 
 /// Quotes all text, so that no reader takes it for null, or for PostgreSQL's end marker `\.`.

@@ -2,6 +2,8 @@
 
 use std::io::{self, BufWriter, IsTerminal, Write};
 
+use console::{Alignment, Style, measure_text_width, pad_str};
+use hearthdb_model::terminal::escape_lines;
 use indicatif::ProgressStyle;
 use serde::Serialize;
 
@@ -18,19 +20,11 @@ pub enum Format {
     Json,
 }
 
-/// An ANSI foreground colour.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Colour {
-    Red = 31,
-    Green = 32,
-    Yellow = 33,
-    Blue = 34,
-    Magenta = 35,
-    Cyan = 36,
-    BrightYellow = 93,
-    BrightMagenta = 95,
-    BrightCyan = 96,
-}
+/// The styles of text: without colour, and for success, a warning and a failure.
+pub(crate) const PLAIN: Style = Style::new();
+pub(crate) const GREEN: Style = Style::new().green();
+pub(crate) const YELLOW: Style = Style::new().yellow();
+pub(crate) const RED: Style = Style::new().red();
 
 /// The destination of command output. Buffered, so [`Output::flush`] must be called at the end.
 pub struct Output<'a> {
@@ -40,7 +34,7 @@ pub struct Output<'a> {
     /// characters are never printed.
     is_terminal: bool,
     /// Whether colours are enabled.
-    coloured: bool,
+    pub(crate) coloured: bool,
     sink: Box<dyn Write + 'a>,
     /// Destination of diagnostic messages, which are not part of the result.
     notes: Box<dyn Write + 'a>,
@@ -48,13 +42,15 @@ pub struct Output<'a> {
 
 /// A table that is written incrementally, with columns that only ever grow. Implemented by hand
 /// because table libraries need all rows in advance.
-pub struct StreamingTable<const N: usize> {
-    header: [&'static str; N],
-    /// Column widths, in characters.
-    widths: [usize; N],
-    /// Number of visible columns.
-    visible: usize,
-    header_written: bool,
+pub struct StreamingTable {
+    /// `None` once it is written.
+    header: Option<Vec<String>>,
+    /// The width of each visible column, in the cells of a terminal.
+    widths: Vec<usize>,
+    /// A longer cell shifts the rest of its line, instead of widening its column.
+    pub(crate) width_max: usize,
+    /// Whether each column is aligned to the right.
+    pub(crate) is_right_aligned: Vec<bool>,
 }
 
 impl Output<'_> {
@@ -63,7 +59,7 @@ impl Output<'_> {
         let stdout = io::stdout();
         Output {
             is_terminal: stdout.is_terminal(),
-            coloured: colours_enabled(&stdout),
+            coloured: console::colors_enabled(),
             ..Output::to_writers(format, BufWriter::new(stdout), io::stderr())
         }
     }
@@ -109,7 +105,13 @@ impl Output<'_> {
         let text = serde_json::to_string(value).map_err(|error| {
             Failure::Failed(format!("cannot encode the result as JSON: {error}"))
         })?;
-        self.line(&text)
+        self.json_text(&text)
+    }
+
+    /// Writes JSON that is on one line. JSON allows some control characters in a string, but their
+    /// escapes mean the same.
+    pub fn json_text(&mut self, json: &str) -> Result<(), Failure> {
+        self.line(&escape_lines(json))
     }
 
     /// Writes `value` as JSON or `text` as a line, depending on the format.
@@ -143,9 +145,19 @@ impl Output<'_> {
         if self.is_terminal { self.line(&escape_control_chars(key)) } else { self.line(key) }
     }
 
-    /// Returns `text` in the given colour, if colours are enabled.
-    pub(crate) fn paint(&self, colour: Colour, text: &str) -> String {
-        if self.coloured { colourize(colour, text) } else { text.to_owned() }
+    /// Writes one line that consists of `spans`, each in its style if colours are enabled. Escapes
+    /// their control characters.
+    pub(crate) fn styled_line(&mut self, spans: &[(Style, &str)]) -> Result<(), Failure> {
+        for (style, text) in spans {
+            let style = style.clone().force_styling(self.coloured);
+            write!(self.sink, "{}", style.apply_to(escape_control_chars(text)))?;
+        }
+        Ok(self.sink.write_all(b"\n")?)
+    }
+
+    /// Writes the line `HEADING: text`.
+    pub(crate) fn alert(&mut self, style: Style, heading: &str, text: &str) -> Result<(), Failure> {
+        self.styled_line(&[(style, &format!("{heading}: ")), (PLAIN, text)])
     }
 
     /// Writes a complete table. Cells are never wrapped, even if a line gets too long, so that
@@ -164,69 +176,67 @@ impl Output<'_> {
     }
 }
 
-impl<const N: usize> StreamingTable<N> {
-    /// Creates a table whose columns are initially as wide as their headers.
-    pub fn new(header: [&'static str; N]) -> Self {
-        Self { header, widths: header.map(str::len), visible: N, header_written: false }
+impl StreamingTable {
+    /// Creates a table with these column names.
+    pub fn new(header: impl IntoIterator<Item: ToString>) -> Self {
+        let header = Vec::from_iter(header.into_iter().map(|name| name.to_string()));
+        let table = Self::without_header(header.len());
+        Self { header: Some(header), ..table }
+    }
+
+    /// Creates a table that has no line of column names.
+    pub(crate) fn without_header(columns: usize) -> Self {
+        Self {
+            header: None,
+            widths: vec![0; columns],
+            width_max: usize::MAX,
+            is_right_aligned: vec![false; columns],
+        }
     }
 
     /// Sets minimum column widths, for rows that arrive one at a time.
-    pub fn with_min_widths(mut self, widths: [usize; N]) -> Self {
-        for (width, min_width) in self.widths.iter_mut().zip(widths) {
-            *width = (*width).max(min_width);
-        }
-        self
+    pub fn with_min_widths(self, widths: impl Into<Vec<usize>>) -> Self {
+        Self { widths: widths.into(), ..self }
     }
 
     /// Hides the last column.
     pub fn hide_last(&mut self) {
-        self.visible = self.visible.saturating_sub(1);
+        self.widths.pop();
     }
 
     /// Writes rows, preceded by the header on the first call. Columns are separated by two spaces.
     pub fn write(
         &mut self,
-        rows: Vec<[String; N]>,
+        rows: Vec<impl AsRef<[String]>>,
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
-        let rows: Vec<_> =
-            rows.into_iter().map(|row| row.map(|cell| escape_control_chars(&cell))).collect();
-        for row in &rows {
-            for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = (*width).max(cell.chars().count());
+        let escape =
+            |row: &[String]| Vec::from_iter(row.iter().map(|cell| escape_control_chars(cell)));
+        let mut lines = Vec::from_iter(self.header.take().as_deref().map(escape));
+        lines.extend(rows.into_iter().map(|row| escape(row.as_ref())));
+        for cells in &lines {
+            for (width, cell) in self.widths.iter_mut().zip(cells) {
+                *width = measure_text_width(cell).min(self.width_max).max(*width);
             }
         }
-        if !self.header_written {
-            self.header_written = true;
-            output.line(&self.format_line(self.header.iter().copied()))?;
+        lines.iter().try_for_each(|cells| output.line(&self.format_line(cells)))
+    }
+
+    fn format_line(&self, cells: &[String]) -> String {
+        let mut line = String::new();
+        for ((cell, width), is_right) in cells.iter().zip(&self.widths).zip(&self.is_right_aligned)
+        {
+            let alignment = if *is_right { Alignment::Right } else { Alignment::Left };
+            line += &pad_str(cell, *width, alignment, None);
+            line += "  ";
         }
-        rows.iter()
-            .try_for_each(|row| output.line(&self.format_line(row.iter().map(String::as_str))))
+        line.trim_end().to_owned()
     }
-
-    fn format_line<'a>(&self, cells: impl Iterator<Item = &'a str>) -> String {
-        let padded = cells
-            .zip(self.widths)
-            .take(self.visible)
-            .map(|(cell, width)| format!("{cell:width$}  "));
-        padded.collect::<String>().trim_end().to_owned()
-    }
-}
-
-/// Returns whether to use colours: `stream` is a terminal that supports them, and `NO_COLOR` is not
-/// set.
-pub(crate) fn colours_enabled(stream: &impl IsTerminal) -> bool {
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    stream.is_terminal() && !no_color && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
 }
 
 /// Returns the style of a progress bar.
 pub(crate) fn progress_style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
-}
-
-pub(crate) fn colourize(colour: Colour, text: &str) -> String {
-    format!("\x1b[{}m{text}\x1b[0m", colour as u8)
 }
 
 /// Returns whether `bytes` is UTF-8 text without control characters that a terminal would
@@ -255,7 +265,7 @@ pub(crate) fn redact(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{Colour, Format, Output, StreamingTable};
+    use super::{Format, Output, RED, StreamingTable};
 
     /// Returns what `write` prints.
     fn printed(write: impl FnOnce(&mut Output<'_>)) -> String {
@@ -279,10 +289,19 @@ mod tests {
             });
             assert_eq!(text, expected.unwrap_or_default());
         }
-        let mut output = Output::to_writers(Format::Table, std::io::sink(), std::io::sink());
-        assert_eq!(output.paint(Colour::Red, "x"), "x");
-        output.coloured = true;
-        assert_eq!(output.paint(Colour::Red, "x"), "\x1b[31mx\x1b[0m");
+        let text = printed(|output| {
+            output.alert(RED, "A", "b").unwrap();
+            output.coloured = true;
+            output.alert(RED, "A", "b").unwrap();
+        });
+        assert_eq!(text, "A: b\n\x1b[31mA: \x1b[0mb\n");
+    }
+
+    #[test]
+    fn columns_are_aligned_by_their_width_on_a_terminal() {
+        let rows = ["日本語", "e\u{301}"].map(|name| [name.to_owned(), "1".to_owned()]);
+        let text = printed(|output| output.table(["NAME", "N"], rows.into()).unwrap());
+        assert_eq!(text, "NAME    N\n日本語  1\ne\u{301}       1\n");
     }
 
     #[test]

@@ -4,8 +4,8 @@
 use hearth_client::cluster::{ClusterStatus, Member, QueueStatus};
 
 use crate::support::failure::Failure;
-use crate::support::output::{Colour, Output};
-use crate::support::text::{escape_control_chars, shell_quote};
+use crate::support::output::{Output, YELLOW};
+use crate::support::text::shell_quote;
 
 /// A line such as `QUEUE mail IS PAUSED: none of its jobs starts`.
 #[derive(PartialEq, Eq)]
@@ -61,8 +61,7 @@ impl Warning {
     }
 
     pub(crate) fn print(&self, output: &mut Output<'_>) -> Result<(), Failure> {
-        let heading = format!("{}: ", escape_control_chars(&self.heading));
-        output.line(&(output.paint(Colour::Yellow, &heading) + &escape_control_chars(&self.text)))
+        output.alert(YELLOW, &self.heading, &self.text)
     }
 }
 

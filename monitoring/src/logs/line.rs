@@ -11,6 +11,7 @@
 
 use std::fmt::Write;
 
+use console::Style;
 use serde_json::Value;
 use tracing::Level;
 
@@ -19,6 +20,8 @@ use super::fields::Fields;
 /// The keys that every JSON line has. A field with one of these names is written as `field_<name>`
 /// to avoid duplicate keys.
 const RESERVED_KEYS: [&str; 4] = ["timestamp", "level", "target", "node"];
+
+const DIM: Style = Style::new().dim();
 
 /// The contents of one log line.
 pub(super) struct Line<'a> {
@@ -53,18 +56,23 @@ impl Line<'_> {
     }
 
     /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a
-    /// newline, with the colours of `style`.
-    pub(super) fn render_text(&self, style: &Style) -> String {
+    /// newline.
+    pub(super) fn render_text(&self, colour: bool) -> String {
         let mut out = String::with_capacity(256);
-        let Style { dim, bold, reset, .. } = style;
+        let paint = |style: Style, text: String| style.force_styling(colour).apply_to(text);
         // Writing to a `String` cannot fail.
-        let _ = write!(out, "{dim}{}{reset} ", self.timestamp);
-        let _ = write!(out, "{}{:>5}{reset} ", style.level_colour(self.level), self.level.as_str());
-        let _ = write!(out, "{bold}{}{reset} {dim}{}:{reset}", self.node, self.target);
+        let _ = write!(
+            out,
+            "{} {} {} {}",
+            paint(DIM, self.timestamp.to_owned()),
+            paint(level_style(self.level), format!("{:>5}", self.level.as_str())),
+            paint(Style::new().bold(), self.node.to_owned()),
+            paint(DIM, format!("{}:", self.target))
+        );
         for (name, value) in self.fields.iter() {
             out.push(' ');
             if name != "message" {
-                let _ = write!(out, "{dim}{name}={reset}");
+                let _ = write!(out, "{}", paint(DIM, format!("{name}=")));
             }
             push_text(&mut out, value, name != "message");
         }
@@ -73,40 +81,13 @@ impl Line<'_> {
     }
 }
 
-/// The escape sequences of the text format. By default all are empty, which disables colour.
-#[derive(Default)]
-pub(super) struct Style {
-    dim: &'static str,
-    bold: &'static str,
-    reset: &'static str,
-    red: &'static str,
-    yellow: &'static str,
-    green: &'static str,
-    blue: &'static str,
-}
-
-impl Style {
-    /// Returns a style with ANSI (ECMA-48) colours.
-    pub(super) fn coloured() -> Self {
-        Self {
-            dim: "\x1b[2m",
-            bold: "\x1b[1m",
-            reset: "\x1b[0m",
-            red: "\x1b[31m",
-            yellow: "\x1b[33m",
-            green: "\x1b[32m",
-            blue: "\x1b[34m",
-        }
-    }
-
-    fn level_colour(&self, level: Level) -> &'static str {
-        match level {
-            Level::ERROR => self.red,
-            Level::WARN => self.yellow,
-            Level::INFO => self.green,
-            Level::DEBUG => self.blue,
-            Level::TRACE => self.dim,
-        }
+fn level_style(level: Level) -> Style {
+    match level {
+        Level::ERROR => Style::new().red(),
+        Level::WARN => Style::new().yellow(),
+        Level::INFO => Style::new().green(),
+        Level::DEBUG => Style::new().blue(),
+        Level::TRACE => DIM,
     }
 }
 

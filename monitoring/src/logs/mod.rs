@@ -28,7 +28,6 @@ pub use fields::FIELD_BYTES_MAX;
 use files::DailyFiles;
 pub use files::is_log_file;
 use http::HeaderValue;
-use line::Style;
 use prometheus::Registry;
 use recent::{RecentLogLimits, RecentLogs};
 use subscriber::{LogLayer, LoggedOrTraced, REQUEST_ID, Sink};
@@ -203,8 +202,7 @@ fn build_subscriber(
     let queue = guard.add_output("stdout", config.lines_max, stdout);
     let mut sinks = vec![match config.format {
         LogFormat::Json => Sink::Json(queue),
-        LogFormat::Text if config.colour => Sink::Text(queue, Style::coloured()),
-        LogFormat::Text => Sink::Text(queue, Style::default()),
+        LogFormat::Text => Sink::Text { queue, colour: config.colour },
     }];
     if let Some(dir) = &config.dir {
         if config.files_max < 2 {

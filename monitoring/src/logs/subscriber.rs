@@ -17,7 +17,7 @@ use tracing_subscriber::layer::Context;
 use tracing_subscriber::registry::LookupSpan;
 
 use super::fields::Fields;
-use super::line::{Line, Style};
+use super::line::Line;
 use super::recent::RecentLogs;
 use super::shareable;
 use crate::traces::SpanFilter;
@@ -30,7 +30,7 @@ tokio::task_local! {
 /// An output queue and its line format.
 pub(super) enum Sink {
     Json(NonBlocking),
-    Text(NonBlocking, Style),
+    Text { queue: NonBlocking, colour: bool },
 }
 
 /// A layer that renders each event as one line per sink.
@@ -89,8 +89,8 @@ where
             // This never blocks or fails. If the queue is full, it drops and counts the line.
             let _ = match sink {
                 Sink::Json(queue) => queue.clone().write_all(json.as_bytes()),
-                Sink::Text(queue, style) => {
-                    queue.clone().write_all(line.render_text(style).as_bytes())
+                Sink::Text { queue, colour } => {
+                    queue.clone().write_all(line.render_text(*colour).as_bytes())
                 }
             };
         }

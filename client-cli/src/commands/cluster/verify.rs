@@ -4,7 +4,7 @@ use hearth_client::client::Client;
 use hearth_client::verification::{FindingKind, MemberVerification};
 
 use crate::support::failure::Failure;
-use crate::support::output::{Colour, Format, Output};
+use crate::support::output::{Format, GREEN, Output, PLAIN, RED};
 
 /// Makes every member hash its data at the same log index, and compares the hashes.
 ///
@@ -32,14 +32,12 @@ impl Verify {
             )?;
             output.line("")?;
             let (colour, summary) = match (verification.has_mismatch(), verification.complete) {
-                (true, _) => (Colour::Red, "NOT ALL MEMBERS HOLD THE SAME DATA"),
-                (false, true) => (Colour::Green, "all members hold the same data"),
-                (false, false) => {
-                    (Colour::Green, "all members that could be compared hold the same data")
-                }
+                (true, _) => (RED, "NOT ALL MEMBERS HOLD THE SAME DATA"),
+                (false, true) => (GREEN, "all members hold the same data"),
+                (false, false) => (GREEN, "all members that could be compared hold the same data"),
             };
-            let (summary, index) = (output.paint(colour, summary), verification.log_index);
-            output.line(&format!("{summary} (at log index {index})"))?;
+            let index = format!(" (at log index {})", verification.log_index);
+            output.styled_line(&[(colour, summary), (PLAIN, &index)])?;
         }
         if verification.has_mismatch() { Err(Failure::Reported) } else { Ok(()) }
     }

@@ -250,7 +250,7 @@ fn write_names(entries: &[Entry], output: &mut Output<'_>) -> Result<(), Failure
 
 fn write_page(
     entries: &[Entry],
-    table: &mut StreamingTable<7>,
+    table: &mut StreamingTable,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     match output.format {

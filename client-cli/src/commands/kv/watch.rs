@@ -162,7 +162,7 @@ impl Watch {
                 }
                 // Print the header to show that the watch has started.
                 WatchUpdate::Opened { .. } if output.format == Format::Table => {
-                    table.write(Vec::new(), output)?
+                    table.write(Vec::<[String; 5]>::new(), output)?
                 }
                 WatchUpdate::Opened { .. } => {}
                 WatchUpdate::Disconnected { endpoint, reason } => {
@@ -184,7 +184,7 @@ impl Watch {
 async fn write_listing(
     client: &Client,
     options: &WatchOptions,
-    table: &mut StreamingTable<5>,
+    table: &mut StreamingTable,
     output: &mut Output<'_>,
 ) -> Result<u64, Failure> {
     let key = options.key.as_ref();
@@ -238,7 +238,7 @@ async fn write_listing(
 
 fn write_event(
     event: &Event,
-    table: &mut StreamingTable<5>,
+    table: &mut StreamingTable,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     match output.format {

@@ -7,14 +7,13 @@ use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
 use super::{check_key_length, describe_indexes};
 use crate::data::flat::{FlatTable, Flattener};
 use crate::data::moment::PastArgs;
-use crate::data::printer::{Printer, WIDTH_MAX, to_display};
+use crate::data::printer::{Printer, print_record};
 use crate::data::rows::{Cell, Column};
 use crate::data::tables::require_table;
 use crate::data::time::TimeStyle;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::escape_control_chars;
 
 /// Lists the tables, or the rows of one in the order of their keys.
 #[derive(Debug, clap::Args)]
@@ -127,13 +126,8 @@ impl Get {
         }
         print_warnings(&flat, output);
         let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
-        let names = Vec::from_iter(flat.rows.names().iter().map(|it| escape_control_chars(it)));
-        let width = names.iter().map(|name| name.chars().count()).max().unwrap_or(0).min(WIDTH_MAX);
-        flat.rows.for_each(|cells| {
-            names.iter().zip(&to_readable(&columns, cells)).try_for_each(|(name, cell)| {
-                output.line(format!("{name:width$}  {}", to_display(cell)).trim_end())
-            })
-        })
+        let names = flat.rows.names();
+        flat.rows.for_each(|cells| print_record(&names, &to_readable(&columns, cells), output))
     }
 }
 

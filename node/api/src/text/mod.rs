@@ -2,6 +2,7 @@
 //! and shells on the way out. The server, the client and the CLI all use these functions, so that
 //! a spelling means the same wherever it is typed.
 
+pub mod colours;
 pub mod file;
 pub mod path;
 pub mod quantity;

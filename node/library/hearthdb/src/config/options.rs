@@ -376,7 +376,6 @@ fn backup_schedule(s: &Settings) -> Result<Option<BackupSchedule>, InvalidSettin
 }
 
 fn log_config(s: &Settings, program: &str) -> LogConfig {
-    let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     LogConfig {
         level: format!("{},{}=info", log_directives(&s.log_level), audit::TARGET),
         format: s.log_format,
@@ -389,7 +388,7 @@ fn log_config(s: &Settings, program: &str) -> LogConfig {
             bytes_max: RECENT_LOG_BYTES_MAX,
         },
         node: s.name.clone(),
-        colour: std::io::IsTerminal::is_terminal(&std::io::stdout()) && !no_color,
+        colour: console::colors_enabled(),
     }
 }
 

@@ -6,9 +6,11 @@
 //! bounded. If the reader exits (`dev | head`), printing stops but the cluster keeps
 //! running.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::time::Duration;
 
+use console::Style;
+use hearthdb_api::text::colours::node_style;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::sync::{mpsc, oneshot};
 
@@ -18,8 +20,6 @@ const LINE_BYTES_MAX: usize = 8 * 1024;
 const QUEUE_LINES_MAX: usize = 1024;
 /// Maximum time to wait for the last lines at shutdown.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
-/// Foreground colours that are legible on dark and light backgrounds, one per node.
-const COLOURS: [u8; 9] = [36, 33, 35, 32, 34, 31, 96, 93, 95];
 
 /// The merged output stream.
 pub(super) struct MergedOutput {
@@ -39,8 +39,7 @@ pub(super) struct LineSender {
 impl MergedOutput {
     /// Writes to stdout, in colour if it is a terminal and `NO_COLOR` is not set.
     pub(super) fn to_stdout() -> Self {
-        let no_color = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-        Self::start(io::stdout(), io::stdout().is_terminal() && !no_color)
+        Self::start(io::stdout(), console::colors_enabled())
     }
 
     /// Writes to `sink` from a dedicated thread.
@@ -62,12 +61,9 @@ impl MergedOutput {
 
     /// Returns a sender whose lines are prefixed with `name`. `index` is `None` for the supervisor.
     pub(super) fn line_sender(&self, name: &str, index: Option<u16>) -> LineSender {
-        let colour = index.and_then(|index| COLOURS.get(usize::from(index) % COLOURS.len()));
-        let prefix = match colour {
-            Some(colour) if self.coloured => format!("\x1b[{colour}m{name:<3} |\x1b[0m "),
-            None if self.coloured => format!("\x1b[1m{name:<3} |\x1b[0m "),
-            _ => format!("{name:<3} | "),
-        };
+        let style = index.map_or(Style::new().bold(), |index| node_style(index.into()));
+        let style = style.force_styling(self.coloured);
+        let prefix = format!("{} ", style.apply_to(format!("{name:<3} |")));
         LineSender { lines: self.lines.clone(), prefix }
     }
 
