@@ -13,7 +13,8 @@ use super::read_set::{ReadSet, is_unchanged};
 use super::{Code, Error, RemoteStore, Result, consistency};
 use crate::kv::Value;
 
-/// With more reads than this, a query is first tried without them, in case nothing was written.
+/// With more reads than this, a query is first tried without them, in case its table was not written. Each
+/// query would otherwise take longer than the one before.
 const EAGER_CONDITIONS_MAX: usize = 32;
 
 pub(super) struct Snapshot {
@@ -116,6 +117,11 @@ impl Snapshot {
             let page = self.store.page(request.clone(), &[]).await?;
             if page.revision == revision {
                 return Ok(page);
+            }
+            match self.query_unchanged_table(index, request, revision).await {
+                Err(error)
+                    if matches!(error.code(), Code::PreconditionFailed | Code::Compacted) => {}
+                result => return result,
             }
         }
         let requests = self.reads().to_requests(revision);

@@ -1,5 +1,7 @@
 //! Ranges of keys.
 
+use std::ops::Bound;
+
 use hearthdb_model::index::IndexDefinition;
 
 use crate::{Code, Error, Result};
@@ -68,16 +70,15 @@ impl KeyRange {
         if is_reverse { self.starting_at(key) } else { self.before(key + "\0") }
     }
 
-    /// Returns the parts that are not in `other`, in ascending order.
-    pub(crate) fn without(self, other: &Self) -> impl Iterator<Item = Self> + use<> {
-        let first_common = self.start.as_str().max(&other.start);
-        let parts = if self.contains(first_common) && other.contains(first_common) {
-            let end = other.end.clone().into_iter().chain(text_after_prefix(&other.prefix)).min();
-            [Some(self.clone().before(other.start.clone())), end.map(|end| self.starting_at(end))]
-        } else {
-            [Some(self), None]
-        };
-        parts.into_iter().flatten().filter(|part| !part.is_empty())
+    /// Returns the first text above the range, if there is one.
+    pub(crate) fn exclusive_end(&self) -> Option<String> {
+        self.end.clone().into_iter().chain(text_after_prefix(&self.prefix)).min()
+    }
+
+    /// Returns the bounds for a lookup in a map. The end is never below the start.
+    pub(crate) fn bounds(&self) -> (Bound<String>, Bound<String>) {
+        let end = self.exclusive_end().map(|end| end.max(self.start.clone()));
+        (Bound::Included(self.start.clone()), end.map_or(Bound::Unbounded, Bound::Excluded))
     }
 }
 

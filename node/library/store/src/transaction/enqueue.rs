@@ -17,8 +17,8 @@ use crate::queue::delay_ms;
 use crate::queue::layout::{
     JobLocation, JobRow, JobState, QueueKeys, check_key, is_new_row, new_row,
 };
+use crate::transaction::change::Change;
 use crate::transaction::job_request::{JobRequest, Start};
-use crate::transaction::write_set::Change;
 use crate::{Id, Queue, Result, Transaction};
 
 const AT_ONCE: Start = Start::After(Duration::ZERO);

@@ -5,16 +5,22 @@
 //! therefore takes effect at that command or, if it writes nothing, at a current snapshot in which
 //! its reads are valid.
 
+mod change;
+mod count;
 pub(crate) mod enqueue;
 pub(crate) mod index_scan;
 mod job_request;
 pub(crate) mod live;
 mod once;
+mod overlay;
 pub(crate) mod puts;
+mod range_set;
 pub(crate) mod run;
 mod scan;
 pub(crate) mod shared_query;
 mod snapshot;
+#[cfg(test)]
+mod tests;
 mod trial;
 mod write_set;
 
@@ -26,8 +32,9 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::KeyRange;
 use crate::name::bounded;
+use crate::transaction::change::Change;
 use crate::transaction::snapshot::Snapshot;
-use crate::transaction::write_set::{Change, WriteSet};
+use crate::transaction::write_set::WriteSet;
 use crate::value::decode;
 use crate::{Bounds, Key, List, Name, Result, Selection, Table, ToName};
 
@@ -54,6 +61,8 @@ impl Transaction {
         if self.writes.lock().change(&key).is_none() {
             return self.snapshot.get_value(key).await;
         }
+        // This reads no snapshot, so a loop of it could not be cancelled otherwise.
+        tokio::task::consume_budget().await;
         let json = self.get_json(&key).await?;
         let value = json.as_ref().map(|json| decode(&key, json));
         self.writes.lock().record_read(key, json);

@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Catalog, Expiry};
 use crate::transaction::Transaction;
+use crate::transaction::change::Change;
 use crate::transaction::snapshot::CONCURRENT_READS_MAX;
-use crate::transaction::write_set::Change;
 use crate::value::encode;
 use crate::value::update::{DetachedRow, EncodedRow, Update, merge};
 use crate::write::ttl_ms;

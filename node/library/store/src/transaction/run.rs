@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::coop::unconstrained;
 use tracing::Instrument;
 
 use crate::backend::{Attempt, Backend, CommitOutcome, Progress};
@@ -99,7 +100,8 @@ impl Store {
         self.run(Progress::start(), body).await
     }
 
-    /// Like [`Store::transact`], for a `body` that writes nothing. It runs only once.
+    /// Like [`Store::transact`], for a `body` that writes nothing. It runs only once. It is the
+    /// library's own code, and only reads, so it has no time limit.
     pub(crate) async fn read_snapshot<R, F>(&self, body: F) -> Result<R>
     where
         F: AsyncFnOnce(&Transaction) -> Result<R> + Clone,
@@ -152,6 +154,7 @@ impl Store {
         let mut deadline = None;
         loop {
             let tx = Transaction::new(Arc::clone(backend).begin(progress.clone()).await?);
+            let _unlimited = progress.is_read_only.then(|| tx.snapshot.begin_reading());
             let started = Instant::now();
             let mut result = tx.run(body.clone()).await;
             if matches!(result, Some(Ok(Ok(_)))) && tx.writes.lock().is_incomplete() {
@@ -207,7 +210,8 @@ impl Transaction {
             biased;
             result = run => Some(result),
             () = self.snapshot.abandoned() => None,
-            () = run_time_exceeded(&self.snapshot) => Some(Ok(Err(too_slow().into()))),
+            // A closure that never waits uses up the task's budget, without which no timer fires.
+            () = unconstrained(run_time_exceeded(&self.snapshot)) => Some(Ok(Err(too_slow().into()))),
         }
     }
 

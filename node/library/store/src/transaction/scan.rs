@@ -1,4 +1,4 @@
-//! Lists and counts that include the writes of their transaction.
+//! Lists that include the writes of their transaction.
 
 use std::collections::BTreeMap;
 
@@ -7,60 +7,35 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, Stream};
 use futures_util::{StreamExt, TryStreamExt};
 use hearthdb_api::kv::PAGE_KEYS_MAX;
+use hearthdb_model::index::IndexDefinition;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Expiry, KeyRange, PageRequest, Projection};
+use crate::backend::{self, Expiry, KeyRange, PageRequest, Projection};
 use crate::list::{Listed, Source, decode_all};
 use crate::packed_keys::PackedKeys;
 use crate::read::page_limit;
 use crate::transaction::Transaction;
-use crate::transaction::index_scan::{IndexOverlay, index_position, to_row};
-use crate::transaction::write_set::Change;
+use crate::transaction::change::Change;
+use crate::transaction::index_scan::to_row;
+use crate::transaction::overlay::{Overlay, members};
 use crate::{Entry, List, Name, Result};
 
 /// The size of a stream's first page. Each is twice as large, so a stream that stops early has few conflicts.
 const FIRST_PAGE_ROWS: usize = 32;
 
-/// The effect of a transaction's writes on a range.
-pub(super) struct Overlay {
-    /// The parts in which the snapshot's keys are visible, in ascending order.
-    pub(super) parts: Vec<KeyRange>,
-    /// In the order of their keys.
-    pub(super) changes: Vec<(String, Change)>,
-}
+/// Later lists skip a run of this many hidden rows. Each run that they skip costs a request and a condition,
+/// so they read the shorter ones again.
+const SKIPPED_ROWS_MIN: usize = 16;
 
 impl Transaction {
-    pub(super) fn overlay(&self, range: &KeyRange) -> Result<Overlay> {
-        let writes = self.writes.lock();
-        writes.check()?;
-        Ok(Overlay { parts: writes.undeleted_parts(range), changes: writes.changes_in(range) })
-    }
-
-    pub(crate) async fn count_range(&self, range: KeyRange) -> Result<u64> {
-        if let Some(index) = range.definition()? {
-            return Box::pin(self.count_index(index, range)).await;
-        }
-        let (Overlay { parts, changes }, mut count) = (self.overlay(&range)?, 0);
-        for part in &parts {
-            count += self.snapshot.count(part.clone()).await?;
-        }
-        for (key, change) in changes {
-            let is_visible = parts.iter().any(|part| part.contains(&key));
-            count -= u64::from(is_visible && self.snapshot.get(&key).await?.is_some());
-            count += u64::from(!matches!(change, Change::Delete));
-        }
-        Ok(count)
-    }
-
     pub(crate) async fn scan_range(
         &self,
         request: PageRequest,
         limit: usize,
     ) -> Result<Vec<Entry<Bytes>>> {
-        if let Some(index) = request.range.definition()? {
-            return Box::pin(self.scan_index(&self.index_overlay(index)?, request, limit)).await;
-        }
-        self.scan_table(self.overlay(&request.remaining_range())?, request, limit).await
+        let index = request.range.definition()?;
+        let mut overlay = self.writes.lock().overlay(&request.remaining_range())?;
+        to_rows(index.as_ref(), self.scan_positions(overlay.as_mut(), request, limit).await?)
     }
 
     /// Returns up to `limit` keys, which do not count for the limit of 64 MiB, and the lowest and highest of
@@ -98,108 +73,183 @@ impl Transaction {
         Ok((keys, ends))
     }
 
-    /// `overlay` is that of the request's remaining range.
-    async fn scan_table(
+    /// Returns up to `limit` entries, whose names are their positions.
+    async fn scan_positions(
         &self,
-        overlay: Overlay,
+        overlay: Option<&mut Overlay>,
         request: PageRequest,
         limit: usize,
     ) -> Result<Vec<Entry<Bytes>>> {
-        let Overlay { mut parts, changes } = overlay;
-        if changes.is_empty() && parts == [request.remaining_range()] {
-            return self.snapshot.scan(request, limit).await;
+        match overlay {
+            _ if request.remaining_range().is_empty() => Ok(Vec::new()),
+            None => self.snapshot.scan(request, limit).await,
+            // Boxed, so that it does not enlarge the future of every list.
+            Some(overlay) => Box::pin(self.scan_written(overlay, request, limit)).await,
         }
-        if request.is_reverse {
-            parts.reverse();
-        }
-        // With this many entries of the snapshot, the list ends before the first one that is missing.
+    }
+
+    /// Like [`Transaction::scan_positions`]. It merges the first written rows with the first stored ones.
+    pub(super) async fn scan_written(
+        &self,
+        overlay: &mut Overlay,
+        request: PageRequest,
+        limit: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        // It may read no snapshot, so a loop of it could not be cancelled otherwise.
+        tokio::task::consume_budget().await;
+        self.place_rows(overlay).await?;
         let offset = usize::try_from(request.offset).unwrap_or(usize::MAX);
-        let deletes = changes.iter().filter(|(_, change)| matches!(change, Change::Delete)).count();
-        let needed = offset.saturating_add(limit).saturating_add(deletes);
-        let mut merged = BTreeMap::new();
-        for range in parts {
-            let request = PageRequest { range, after: None, offset: 0, ..request };
-            let entries = self.snapshot.scan(request, needed - merged.len()).await?;
-            merged.extend(entries.into_iter().map(|entry| (entry.name.clone(), entry)));
+        let needed = offset.saturating_add(limit);
+        let mut range = request.remaining_range();
+        let written = in_order(members(&overlay.added.set, &range), request.is_reverse);
+        let written = Vec::from_iter(written.take(needed).cloned());
+        if let Some(last) = written.last().filter(|_| written.len() == needed) {
+            range = range.through(last.clone(), request.is_reverse);
         }
-        for (key, mut change) in changes {
-            if request.projection == Projection::Keys && matches!(change, Change::Add(_)) {
-                change = Change::Put(Bytes::new(), Expiry::Keep);
+        let stored_request = PageRequest { range, after: None, offset: 0, ..request };
+        let stored = self.stored_rows(overlay, &stored_request, needed).await?;
+        self.writes.lock().keep_overlay(&request.range, overlay);
+
+        let mut rows = BTreeMap::from_iter(written.into_iter().map(|position| (position, None)));
+        rows.extend(stored.into_iter().map(|entry| (entry.name.clone(), Some(entry))));
+        let rows = in_order(rows.into_iter(), request.is_reverse).skip(offset).take(limit);
+        let mut entries = Vec::new();
+        for (position, stored) in rows {
+            let key = overlay.key_at(&position)?;
+            let entry = match overlay.change(key).cloned() {
+                None => stored,
+                Some(_) if request.projection == Projection::Keys => {
+                    Some(backend::entry(String::new(), Bytes::new(), 0, None))
+                }
+                // It needs the old row, which may be outside the range.
+                Some(change @ (Change::Put(_, Expiry::Keep) | Change::Merge(..)))
+                    if overlay.index.is_some() =>
+                {
+                    change.apply(key, self.snapshot.get(key).await?)?
+                }
+                Some(change) => change.apply(key, stored)?,
+            };
+            entries.extend(entry.map(|entry| Entry { name: position, ..entry }));
+        }
+        Ok(entries)
+    }
+
+    /// Returns at least the first `needed` rows of the snapshot that `overlay` does not hide, or all. Adds the
+    /// long runs of other rows to [`Overlay::hidden`].
+    async fn stored_rows(
+        &self,
+        overlay: &mut Overlay,
+        request: &PageRequest,
+        needed: usize,
+    ) -> Result<Vec<Entry<Bytes>>> {
+        let is_reverse = request.is_reverse;
+        let after_rows = |rows: &[Entry<Bytes>]| {
+            let after = rows.last().map(|last| last.name.clone());
+            PageRequest { after, ..request.clone() }.remaining_range()
+        };
+        let mut rows = Vec::new();
+        let mut hidden_rows = 0;
+        let mut run = HiddenRun::default();
+        let mut rest = Some(request.range.clone());
+        while rows.len() < needed
+            && let Some(range) = rest.take()
+        {
+            let Some((gap, later)) = overlay.hidden.first_gap(range.clone(), is_reverse) else {
+                break;
+            };
+            let has_skipped =
+                if is_reverse { gap.end != range.end } else { gap.start != range.start };
+            if has_skipped {
+                run.rows = SKIPPED_ROWS_MIN;
+                run.bound = if is_reverse { gap.end.clone() } else { Some(gap.start.clone()) };
             }
-            let entry = change.apply(&key, merged.remove(&key))?;
-            merged.extend(entry.map(|entry| (key, entry)));
+            // Each scan becomes a condition of the commit, so they grow geometrically.
+            let limit = (needed - rows.len()).max(hidden_rows);
+            let entries = self
+                .snapshot
+                .scan(PageRequest { range: gap, after: None, ..*request }, limit)
+                .await?;
+            rest = match entries.get(limit - 1) {
+                Some(last) => Some(range.after(last.name.clone(), is_reverse)),
+                None => later,
+            };
+            for entry in entries {
+                if overlay.hides(&entry.name)? {
+                    hidden_rows += 1;
+                    run.rows += 1;
+                    run.bound = Some(if is_reverse { entry.name } else { entry.name + "\0" });
+                    continue;
+                }
+                std::mem::take(&mut run).end(overlay, || after_rows(&rows), is_reverse);
+                rows.push(entry);
+            }
         }
-        let mut entries = Vec::from_iter(merged.into_values());
-        if request.is_reverse {
-            entries.reverse();
+        run.end(overlay, || after_rows(&rows), is_reverse);
+        Ok(rows)
+    }
+}
+
+/// The hidden rows that follow the last visible one.
+#[derive(Default)]
+struct HiddenRun {
+    /// A run that adjoins a known one counts as long.
+    rows: usize,
+    /// The bound at which it ends, in list order.
+    bound: Option<String>,
+}
+
+impl HiddenRun {
+    /// Records the run if it is long. It is at the beginning of `range`.
+    fn end(self, overlay: &mut Overlay, range: impl FnOnce() -> KeyRange, is_reverse: bool) {
+        if let Some(bound) = self.bound.filter(|_| self.rows >= SKIPPED_ROWS_MIN) {
+            let range = if is_reverse { range().starting_at(bound) } else { range().before(bound) };
+            overlay.hidden.insert(&range);
         }
-        Ok(entries.into_iter().skip(offset).take(limit).collect())
+    }
+}
+
+fn in_order<T>(
+    mut items: impl DoubleEndedIterator<Item = T>,
+    is_reverse: bool,
+) -> impl Iterator<Item = T> {
+    std::iter::from_fn(move || if is_reverse { items.next_back() } else { items.next() })
+}
+
+fn to_rows(
+    index: Option<&IndexDefinition>,
+    entries: Vec<Entry<Bytes>>,
+) -> Result<Vec<Entry<Bytes>>> {
+    match index {
+        Some(index) => entries.into_iter().map(|entry| to_row(index, entry)).collect(),
+        None => Ok(entries),
     }
 }
 
 /// The rest of a stream.
 struct Cursor {
+    index: Option<IndexDefinition>,
     /// The writes from before the stream. With later ones, a row could move ahead and be listed again.
-    writes: EarlierWrites,
+    overlay: Option<Overlay>,
     request: PageRequest,
     remaining: usize,
     page_rows: usize,
 }
 
-enum EarlierWrites {
-    Table(Overlay),
-    Index(IndexOverlay),
-}
-
 impl Cursor {
     fn new(tx: &Transaction, request: PageRequest, limit: usize) -> Result<Self> {
-        let writes = match request.range.definition()? {
-            Some(index) => EarlierWrites::Index(tx.index_overlay(index)?),
-            None => EarlierWrites::Table(tx.overlay(&request.remaining_range())?),
-        };
-        // Each page of a table reads one more row for each delete, and must outweigh those.
-        let page_rows = match &writes {
-            EarlierWrites::Table(overlay) => overlay.changes.len().max(FIRST_PAGE_ROWS),
-            EarlierWrites::Index(_) => FIRST_PAGE_ROWS,
-        };
-        Ok(Self { writes, request, remaining: limit, page_rows })
+        let index = request.range.definition()?;
+        let overlay = tx.writes.lock().overlay(&request.remaining_range())?;
+        Ok(Self { index, overlay, request, remaining: limit, page_rows: FIRST_PAGE_ROWS })
     }
 
     async fn next_page(&mut self, tx: &Transaction) -> Result<Vec<Entry<Bytes>>> {
         let rows = self.page_rows.min(self.remaining);
-        let request = self.request.clone();
-        let page = match &self.writes {
-            EarlierWrites::Index(overlay) => tx.scan_index(overlay, request, rows).await?,
-            EarlierWrites::Table(overlay) => {
-                tx.scan_table(overlay.after(&request), request, rows).await?
-            }
-        };
+        let page = tx.scan_positions(self.overlay.as_mut(), self.request.clone(), rows).await?;
         self.remaining = if page.len() < rows { 0 } else { self.remaining - rows };
-        self.page_rows = (2 * rows).min(PAGE_KEYS_MAX.into()).max(rows);
+        self.page_rows = (2 * rows).min(PAGE_KEYS_MAX.into());
         self.request.offset = 0;
-        self.request.after = match (page.last(), &self.writes) {
-            (Some(last), EarlierWrites::Index(overlay)) => {
-                index_position(&overlay.index, &last.name, &last.value)?
-            }
-            (last, _) => last.map(|last| last.name.clone()),
-        };
-        Ok(page)
-    }
-}
-
-impl Overlay {
-    /// Returns the part for the remaining range of `request`.
-    fn after(&self, request: &PageRequest) -> Self {
-        let range = request.remaining_range();
-        let parts = self
-            .parts
-            .iter()
-            .map(|part| PageRequest { range: part.clone(), ..request.clone() }.remaining_range());
-        let changes = self.changes.iter().filter(|(key, _)| range.contains(key));
-        Self {
-            parts: parts.filter(|part| !part.is_empty()).collect(),
-            changes: changes.cloned().collect(),
-        }
+        self.request.after = page.last().map(|last| last.name.clone());
+        to_rows(self.index.as_ref(), page)
     }
 }
 

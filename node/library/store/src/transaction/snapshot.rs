@@ -13,12 +13,14 @@ use hearthdb_model::limits::{
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
+use tokio::task::coop::unconstrained;
 
 use crate::backend::{
     Attempt, Catalog, Commit, CommitOutcome, KeyRange, ListMemory, OnceRequest, Operation, Page,
     PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
+use crate::transaction::range_set::RangeSet;
 use crate::transaction::write_set::check_limit;
 use crate::value::decode;
 use crate::{Code, Entry, Error, Result};
@@ -139,6 +141,11 @@ impl Snapshot {
         Arc::strong_count(&self.reading) > 1
     }
 
+    /// Stops the clock of the closure until the result is dropped.
+    pub(super) fn begin_reading(&self) -> Arc<()> {
+        Arc::clone(&self.reading)
+    }
+
     /// Returns the result of a read, or never if it has ended the attempt.
     pub(super) async fn read<T>(
         &self,
@@ -147,8 +154,9 @@ impl Snapshot {
     ) -> Result<T> {
         // Reads from memory never wait, so a loop of them could not be cancelled.
         tokio::task::consume_budget().await;
-        let _reading = Arc::clone(&self.reading);
-        let result = read.await;
+        let _reading = self.begin_reading();
+        // If it yielded without having to wait, the closure would seem to be reading all the time.
+        let result = unconstrained(read).await;
         if result.as_ref().is_err_and(|error| error.is_conflict()) {
             self.reads.lock().refused = Some(format!("{name:?}"));
             self.abandoned.notify_one();
@@ -210,7 +218,7 @@ impl Snapshot {
     /// closure must have returned, because this may record a key as absent without reading it.
     pub(super) async fn require_absent(&self, mut keys: Vec<String>) -> Result<()> {
         if self.attempt.skips_insert_reads() {
-            keys.retain(|key| !self.reads.lock().assume_absent(key));
+            keys = self.reads.lock().assume_absent(keys);
         }
         for keys in keys.chunks(CONCURRENT_READS_MAX) {
             let reads = Vec::from_iter(keys.iter().map(|key| self.get(key)));
@@ -398,18 +406,19 @@ impl Snapshot {
 }
 
 impl Reads {
-    /// Returns whether a range that was read includes `key`. A commit then validates only the range.
-    fn has_range_with(&self, key: &str) -> bool {
-        self.ranges.keys().any(|range| range.index.is_none() && range.contains(key))
-    }
-
-    /// Makes the commit require that `key` is absent. Returns false if it was read, or is in a range.
-    fn assume_absent(&mut self, key: &str) -> bool {
-        let is_unread = !self.keys.contains_key(key) && !self.has_range_with(key);
-        if is_unread {
-            self.keys.insert(key.to_owned(), KeyRead { entry: None, is_returned: false });
-        }
-        is_unread
+    /// Makes the commit require that `keys` are absent. Returns those that were read, or are in a range, for
+    /// which a commit validates only the range.
+    fn assume_absent(&mut self, mut keys: Vec<String>) -> Vec<String> {
+        let mut listed = RangeSet::default();
+        self.ranges.keys().filter(|range| range.index.is_none()).for_each(|it| listed.insert(it));
+        keys.retain(|key| {
+            let is_read = self.keys.contains_key(key) || listed.contains(key);
+            if !is_read {
+                self.keys.insert(key.clone(), KeyRead { entry: None, is_returned: false });
+            }
+            is_read
+        });
+        keys
     }
 
     fn into_read_set(self) -> ReadSet {

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use crate::backend::{KeyRange, Operation};
 use crate::transaction::Transaction;
-use crate::transaction::write_set::{Change, WriteSet};
+use crate::transaction::change::Change;
+use crate::transaction::write_set::WriteSet;
 use crate::{Entry, Result};
 
 /// The real writes of a transaction, while it works on a copy.
@@ -58,7 +59,8 @@ impl Transaction {
 
 /// Returns what each written key would become if it did not exist.
 fn results(writes: &WriteSet) -> Result<BTreeMap<String, Option<Entry<Bytes>>>> {
-    let result =
-        |(key, change): (String, Change)| change.apply::<()>(&key, None).map(|entry| (key, entry));
-    writes.changes_in(&KeyRange::prefix(String::new())).into_iter().map(result).collect()
+    let result = |(key, change): (&String, &Change)| {
+        change.clone().apply::<()>(key, None).map(|entry| (key.clone(), entry))
+    };
+    writes.changes_in(&KeyRange::prefix(String::new())).map(result).collect()
 }

@@ -2,78 +2,33 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt::Display;
-use std::ops::Bound;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_model::limits::{
     TRANSACTION_BYTES_MAX, TRANSACTION_DELETED_KEYS_MAX, TRANSACTION_WRITES_MAX,
 };
 
-use crate::backend::{self, Expiry, KeyRange, Operation};
+use crate::backend::{Expiry, KeyRange, Operation};
+use crate::transaction::change::Change;
 use crate::transaction::job_request::JobRequest;
+use crate::transaction::overlay::Overlay;
+use crate::transaction::range_set::RangeSet;
 use crate::value::loss::DroppedFields;
-use crate::value::update::{DetachedRow, merge};
+use crate::value::update::DetachedRow;
 use crate::{Code, Entry, Error, Result};
-
-/// The combined effect of the writes of one key.
-#[derive(Clone)]
-pub(super) enum Change {
-    Put(Bytes, Expiry),
-    /// Puts over a row that has not been read, with at most one for each type. It is never empty.
-    Merge(Vec<Arc<DetachedRow>>, Expiry),
-    Delete,
-    Add(i64),
-}
-
-impl Change {
-    /// Returns the entry that replaces `old`. It has no revision yet.
-    pub(super) fn apply<K>(
-        self,
-        key: &str,
-        old: Option<Entry<Bytes, K>>,
-    ) -> Result<Option<Entry<Bytes>>> {
-        let (value, expiry) = match self {
-            Self::Put(value, expiry) => (value, expiry),
-            Self::Merge(rows, expiry) => {
-                (merge(key, old.as_ref().map(|old| old.value.clone()), &rows)?.json, expiry)
-            }
-            Self::Delete => return Ok(None),
-            Self::Add(by) => (add(key, old.as_ref().map(|old| &old.value), by)?, Expiry::Keep),
-        };
-        let expires_in = match expiry {
-            Expiry::Never => None,
-            Expiry::TtlMs(ms) => Some(Duration::from_millis(ms)),
-            Expiry::Keep => old.and_then(|old| old.expires_in),
-        };
-        Ok(Some(backend::entry(key.to_owned(), value, 0, expires_in)))
-    }
-
-    pub(super) fn set_expiry(&mut self, new: Expiry) {
-        if let Self::Put(_, expiry) | Self::Merge(_, expiry) = self {
-            *expiry = new;
-        }
-    }
-
-    fn value_bytes(&self) -> usize {
-        match self {
-            Self::Put(value, _) => value.len(),
-            Self::Merge(rows, _) => rows.last().map_or(0, |last| last.row.json.len()),
-            Self::Delete | Self::Add(_) => 0,
-        }
-    }
-}
 
 /// The range deletes of an attempt, and the changes that follow them.
 #[derive(Default)]
 pub(super) struct WriteSet {
     deleted_ranges: Vec<KeyRange>,
-    /// The same keys in disjoint parts, by their starts.
-    deleted_parts: BTreeMap<String, KeyRange>,
+    /// Their union.
+    deleted: RangeSet,
     deleted_keys: u64,
     changes: BTreeMap<String, Change>,
-    value_bytes: usize,
+    /// By the name of an index, or `None` for the tables. Only a list or a count adds one.
+    overlays: BTreeMap<Option<String>, Overlay>,
+    pub(super) value_bytes: usize,
     /// The number of writes so far, including those that later ones have replaced.
     pub(super) count: usize,
     /// Whether the closure has called a method that writes, even one that found nothing to change.
@@ -104,7 +59,7 @@ impl WriteSet {
     /// must not be committed.
     pub(super) fn copy_for_reads(&self) -> Self {
         Self {
-            deleted_parts: self.deleted_parts.clone(),
+            deleted: self.deleted.clone(),
             changes: self.changes.clone(),
             value_bytes: self.value_bytes,
             ..Self::default()
@@ -122,37 +77,43 @@ impl WriteSet {
     }
 
     pub(super) fn change(&self, key: &str) -> Option<Change> {
-        let is_deleted = || self.deleted_part_before(key).is_some_and(|part| part.contains(key));
+        let is_deleted = || self.deleted.contains(key);
         self.changes.get(key).cloned().or_else(|| is_deleted().then_some(Change::Delete))
     }
 
-    /// Returns the only deleted part that may contain `key`.
-    fn deleted_part_before(&self, key: &str) -> Option<&KeyRange> {
-        let mut parts =
-            self.deleted_parts.range::<str, _>((Bound::Unbounded, Bound::Included(key)));
-        parts.next_back().map(|(_, part)| part)
+    /// Returns the changes of the keys in `range`, in their order.
+    pub(super) fn changes_in(&self, range: &KeyRange) -> impl Iterator<Item = (&String, &Change)> {
+        let changes = self.changes.range::<String, _>(&range.start..);
+        changes.take_while(move |(key, _)| range.contains(key))
     }
 
-    pub(super) fn changes_in(&self, range: &KeyRange) -> Vec<(String, Change)> {
-        let changes = self.changes.range(range.start.clone()..);
-        let changes = changes.take_while(|(key, _)| range.contains(key));
-        changes.map(|(key, change)| (key.clone(), change.clone())).collect()
+    /// Returns a copy of the overlay for a read of `range`, unless no write can affect that.
+    pub(super) fn overlay(&mut self, range: &KeyRange) -> Result<Option<Overlay>> {
+        self.check()?;
+        if self.changes.is_empty() && self.deleted.is_empty() {
+            return Ok(None);
+        }
+        let index = range.definition()?;
+        let table = index.as_ref().map(|index| KeyRange::prefix(index.prefix().to_owned()));
+        let keys = table.as_ref().unwrap_or(range);
+        if self.changes_in(keys).next().is_none() && !self.deleted.overlaps(keys) {
+            return Ok(None);
+        }
+        let overlay = self.overlays.entry(range.index.clone()).or_insert_with(|| {
+            let mut overlay = Overlay::new(index, self.deleted.clone());
+            self.changes.iter().for_each(|(key, change)| overlay.write(key, change));
+            overlay
+        });
+        Ok(Some(overlay.clone()))
     }
 
-    /// Returns the parts of `range` outside the deleted ranges, in ascending order.
-    pub(super) fn undeleted_parts(&self, range: &KeyRange) -> Vec<KeyRange> {
-        let whole = Vec::from_iter((!range.is_empty()).then(|| range.clone()));
-        let later = self.deleted_parts.range::<String, _>(&range.start..).map(|(_, part)| part);
-        let later = later.take_while(|part| range.contains(&part.start));
-        // These ascend, so each can overlap only the last part.
-        self.deleted_part_before(&range.start).into_iter().chain(later).fold(
-            whole,
-            |mut parts, deleted| {
-                let last = parts.pop();
-                parts.extend(last.into_iter().flat_map(|part| part.without(deleted)));
-                parts
-            },
-        )
+    /// Keeps what a read of `range` has added to its `copy`, unless there has been a write since.
+    pub(super) fn keep_overlay(&mut self, range: &KeyRange, copy: &Overlay) {
+        if let Some(overlay) = self.overlays.get_mut(&range.index)
+            && overlay.version == copy.version
+        {
+            overlay.clone_from(copy);
+        }
     }
 
     pub(super) fn record_listed(&mut self, entries: Vec<Entry<Bytes>>) {
@@ -181,20 +142,16 @@ impl WriteSet {
 
     /// Adds `change` after the earlier ones of its key.
     pub(super) fn push(&mut self, key: String, change: Change) -> Result<()> {
-        use Change::{Add, Delete, Merge, Put};
-
         self.check()?;
-        let change = match (self.change(&key), change) {
-            (Some(Put(value, expiry)), Add(by)) => Put(add(&key, Some(&value), by)?, expiry),
-            (Some(Merge(..)), Add(_)) => return Err(not_an_integer(&key)),
-            (Some(Delete), Add(by)) => Put(add(&key, None, by)?, Expiry::Never),
-            (Some(Add(earlier)), Add(by)) => Add(checked_sum(&key, earlier, by)?),
-            (_, change) => change,
+        let change = match self.change(&key) {
+            Some(earlier) => earlier.then(&key, change)?,
+            None => change,
         };
         self.count += 1;
         self.has_called_write = true;
-        self.has_merges |= matches!(change, Merge(..));
+        self.has_merges |= matches!(change, Change::Merge(..));
         self.enqueued.remove(&key);
+        self.overlays.values_mut().for_each(|overlay| overlay.write(&key, &change));
         self.value_bytes += change.value_bytes();
         self.value_bytes -= self.changes.insert(key, change).map_or(0, |old| old.value_bytes());
         self.check_limits()
@@ -257,18 +214,18 @@ impl WriteSet {
     pub(super) fn set_expiry(&mut self, key: &str, new: Expiry) {
         if let Some(change) = self.changes.get_mut(key) {
             change.set_expiry(new);
+            self.overlays.values_mut().for_each(|overlay| overlay.write(key, change));
         }
     }
 
     /// Deletes a range that has `count` keys.
     pub(super) fn delete_range(&mut self, range: KeyRange, count: u64) -> Result<()> {
-        for (key, change) in self.changes_in(&range) {
-            self.changes.remove(&key);
-            self.value_bytes -= change.value_bytes();
+        let keys = Vec::from_iter(self.changes_in(&range).map(|(key, _)| key.clone()));
+        for key in &keys {
+            self.value_bytes -= self.changes.remove(key).map_or(0, |change| change.value_bytes());
         }
-        for part in self.undeleted_parts(&range) {
-            self.deleted_parts.insert(part.start.clone(), part);
-        }
+        self.overlays.values_mut().for_each(|overlay| overlay.delete_range(&range, &keys));
+        self.deleted.insert(&range);
         self.count += 1;
         self.deleted_ranges.push(range);
         self.deleted_keys += count;
@@ -294,25 +251,6 @@ impl WriteSet {
         });
         Ok(self.deleted_ranges.into_iter().map(Operation::DeleteRange).chain(changes).collect())
     }
-}
-
-/// Returns the value of a counter after an addition.
-fn add(key: &str, value: Option<&Bytes>, by: i64) -> Result<Bytes> {
-    let number = value.map_or(Some(0), |value| str::from_utf8(value).ok()?.parse().ok());
-    let number = number.ok_or_else(|| not_an_integer(key))?;
-    Ok(checked_sum(key, number, by)?.to_string().into())
-}
-
-fn not_an_integer(key: &str) -> Error {
-    let detail = format!("add: the value of {key:?} is not a decimal 64-bit integer");
-    Error::new(Code::NotAnInteger, detail).misuse()
-}
-
-fn checked_sum(key: &str, number: i64, by: i64) -> Result<i64> {
-    number.checked_add(by).ok_or_else(|| {
-        let detail = format!("add: the sum for {key:?} overflows a 64-bit integer");
-        Error::new(Code::IntegerOverflow, detail).private()
-    })
 }
 
 pub(super) fn check_limit<N: Ord + Display>(unit: &str, count: N, max: N) -> Result<()> {

@@ -6,6 +6,7 @@ mod bulk;
 mod casts;
 mod concurrency;
 pub mod deployment;
+mod interleaving;
 mod missing_rows;
 mod model;
 mod streams;

@@ -168,3 +168,16 @@ async fn run_time() {
     let error = refused::<()>(&cluster.store(0), async |_| pending().await).await.unwrap_err();
     assert!(error.code() == Code::Overloaded && error.to_string().contains("5s"), "{error}");
 }
+
+#[tokio::test]
+async fn run_time_of_a_closure_that_never_waits() {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    let endless = refused::<()>(&store, async |tx| {
+        loop {
+            tx.get(MARKER).await?;
+        }
+    });
+    let error = endless.await.unwrap_err();
+    assert!(error.code() == Code::Overloaded && error.to_string().contains("5s"), "{error}");
+}
