@@ -176,6 +176,8 @@ fn problem_hint(problem: &Problem) -> Option<String> {
         _ if problem.outcome == Outcome::Unknown => Some(UNKNOWN_OUTCOME_HINT),
         // Waiting does not help, and the message names the remedy.
         _ if problem.has_code(Code::StateDamaged) || problem.has_code(Code::StorageFull) => None,
+        // This node waits for an operator. The request is retryable only because another may serve.
+        _ if problem.has_code(Code::NoLeader) && problem.detail.contains("run `hearth ") => None,
         _ if problem.retryable => Some("try again in a moment"),
         _ => None,
     };
