@@ -6,7 +6,9 @@ use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewM
 use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_change};
-use super::start::{NewNode, cannot_reach_members, issue_credentials_command, start_command};
+use super::start::{
+    NewNode, Tokens, cannot_reach_members, issue_credentials_command, start_command,
+};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 
@@ -55,7 +57,7 @@ impl Add {
             is_learner: self.learner,
             replaces: None,
             is_secured: client.endpoints().any(Endpoint::is_tls),
-            needs_tokens: client.options().token.is_some(),
+            tokens: Tokens::of_members(client).await,
         };
         reserve_member(&node, &self.confirm_args, client, output).await
     }
@@ -116,7 +118,7 @@ pub(super) async fn reserve_member(
              directory:\n\n  {start}",
             issue_credentials_command(node)
         )),
-        (Format::Table, Ok(start)) if node.needs_tokens => output.line(&format!(
+        (Format::Table, Ok(start)) if node.tokens == Tokens::File => output.line(&format!(
             "copy the members' tokens.toml to the new machine. Run this there, with their other \
              security settings:\n\n  {start}"
         )),

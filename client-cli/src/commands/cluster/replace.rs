@@ -5,7 +5,7 @@ use hearth_client::endpoint::Endpoint;
 
 use super::add::reserve_member;
 use super::change::ConfirmArgs;
-use super::start::NewNode;
+use super::start::{NewNode, Tokens};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
@@ -44,7 +44,7 @@ impl Replace {
             is_learner: false,
             replaces: Some(&self.old),
             is_secured: client.endpoints().any(Endpoint::is_tls),
-            needs_tokens: client.options().token.is_some(),
+            tokens: Tokens::of_members(client).await,
         };
         reserve_member(&node, &self.confirm_args, client, output).await
     }

@@ -1,7 +1,10 @@
 //! Builds the command line that starts a new member.
 
+use hearth_client::client::{Call, Client};
 use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::endpoint::{Endpoint, is_loopback};
+use hearth_client::unstable::RequestKind;
+use hearthdb_api::headers::HEARTH_TOKEN_FILE;
 
 use crate::support::program::DEFAULT_PROGRAM;
 use crate::support::text::shell_quote;
@@ -20,8 +23,35 @@ pub(super) struct NewNode<'a> {
     /// Whether the cluster uses TLS, in which case the node also needs certificates and the cluster
     /// secret.
     pub(super) is_secured: bool,
-    /// Whether this command sends a token. A node without a token file could then open the cluster.
-    pub(super) needs_tokens: bool,
+    pub(super) tokens: Tokens,
+}
+
+/// The way in which the members require a token. A node without a token file would open their cluster.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tokens {
+    None,
+    /// They have `security.tokens`.
+    File,
+    /// They have no such file, and each has generated its admin token.
+    Generated,
+}
+
+impl Tokens {
+    /// Asks the first endpoint that responds, if `client` sends a token.
+    pub(super) async fn of_members(client: &Client) -> Self {
+        if client.options().token.is_none() {
+            return Self::None;
+        }
+        let probe = Call::get(RequestKind::Read, "/livez");
+        for endpoint in client.endpoints() {
+            if let Ok(response) = client.send_to(endpoint, &probe).await {
+                let is_generated = response.headers.contains_key(HEARTH_TOKEN_FILE);
+                return if is_generated { Self::Generated } else { Self::File };
+            }
+        }
+        // The change itself reports that no node responds.
+        Self::File
+    }
 }
 
 /// Returns the command that issues the node's TLS credentials. It must be run on the machine that
@@ -35,11 +65,16 @@ pub(super) fn issue_credentials_command(node: &NewNode<'_>) -> String {
 pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> String {
     let join: Vec<&str> = joinable_members(cluster).map(|member| member.peer.as_str()).collect();
     let mut args = vec![shell_quote(program(cluster))];
+    if node.tokens == Tokens::Generated && !node.is_secured {
+        // A node that is given an address generates no token. An empty list keeps it closed.
+        args.insert(0, "echo 'token = []' >no-tokens.toml &&".to_owned());
+        args.push("--security-tokens no-tokens.toml".to_owned());
+    }
     let mut flag = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
     if node.is_secured {
         // The flags that follow override this file.
         flag("config", &format!("{}/hearthd.toml", node.name));
-    } else if node.needs_tokens {
+    } else if node.tokens == Tokens::File {
         flag("security-tokens", "tokens.toml");
     }
     flag("name", node.name);
@@ -81,7 +116,7 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     }
     if !node.is_secured {
         args.push("--insecure".to_owned());
-        args.extend((!node.needs_tokens).then(|| "--no-auth".to_owned()));
+        args.extend((node.tokens == Tokens::None).then(|| "--no-auth".to_owned()));
     }
     args.join(" ")
 }
@@ -127,9 +162,10 @@ fn free_http_port(host: &str, cluster: &ClusterStatus) -> u16 {
 
 #[cfg(test)]
 mod tests {
-    use hearth_client::mock_server::cluster_status;
+    use hearth_client::mock_server::{cluster_reply, cluster_status, json, response};
 
-    use super::{NewNode, issue_credentials_command, start_command};
+    use super::{NewNode, Tokens, issue_credentials_command, start_command};
+    use crate::commands::tests::run;
 
     #[test]
     fn start_command_names_the_program_and_the_configuration() {
@@ -142,7 +178,7 @@ mod tests {
             is_learner: false,
             replaces: None,
             is_secured: true,
-            needs_tokens: true,
+            tokens: Tokens::File,
         };
         assert_eq!(
             start_command(&node, &cluster),
@@ -159,6 +195,31 @@ mod tests {
         ] {
             let cluster = serde_json::from_value(cluster_status(fields)).unwrap();
             assert!(start_command(&node, &cluster).starts_with("notes --config "));
+        }
+    }
+
+    #[tokio::test]
+    async fn only_members_with_a_token_file_are_asked_for_a_copy() {
+        let dir = tempfile::tempdir().unwrap();
+        let token = dir.path().join("admin.token");
+        std::fs::write(&token, "s3cret").unwrap();
+        let members = r#"{"leader":"n1","quorum":1,"failures_left":0,"members":[]}"#;
+        let change = format!(
+            r#"{{"change":"add","dry_run":false,"log_index":7,"before":{members},"after":{members}}}"#
+        );
+        for (header, is_generated) in [("Hearth-Token-File: /admin.token", true), ("A: b", false)] {
+            let status = cluster_reply(serde_json::json!({"members": [{}]}));
+            let replies = vec![response(200, "ok").with_header(header), json(&change), status];
+            let line =
+                format!("--token-file {} cluster add n2 --peer h:7080 --yes", token.display());
+            let run = run(&line, replies).await;
+            run.result.unwrap();
+            let text = run.stdout;
+            assert_eq!(text.contains(" tokens.toml"), !is_generated, "{text}");
+            let empty =
+                "echo 'token = []' >no-tokens.toml && hearthd --security-tokens no-tokens.toml";
+            assert_eq!(text.contains(empty), is_generated, "{text}");
+            assert!(!text.contains("--no-auth"), "{text}");
         }
     }
 }
