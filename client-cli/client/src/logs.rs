@@ -45,10 +45,15 @@ pub struct LogsOptions {
     /// Restricts the output to this request ID.
     pub request_id: Option<String>,
     /// Maximum number of past lines, keeping the most recent. Does not limit new lines when
-    /// following.
+    /// following. See also [`LogsOptions::ALL`].
     pub limit: Option<u64>,
     /// Maximum time to spend reconnecting after the stream breaks. The default is zero.
     pub reconnect_timeout: Duration,
+}
+
+impl LogsOptions {
+    /// The `limit` for every line that the members have in memory. It excludes `follow`.
+    pub const ALL: u64 = u64::MAX;
 }
 
 /// A single log line.
@@ -174,13 +179,15 @@ impl LogStream {
             Some(since) => (Some(since), Some(DEDUP_WINDOW_LINES as u64)),
             None => (options.since.clone(), options.limit),
         };
+        let is_all = options.limit == Some(LogsOptions::ALL);
         Query::new("/v1/logs")
             .with_flag("follow", options.follow)
             .with_optional("node", options.node.as_ref())
             .with_optional("level", options.level.as_ref())
             .with_optional("since", since)
             .with_optional("request_id", options.request_id.as_ref())
-            .with_optional("limit", limit)
+            .with_flag("all", is_all)
+            .with_optional("limit", limit.filter(|_| !is_all))
             .finish()
     }
 }

@@ -12,7 +12,7 @@ use crate::support::duration;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, PLAIN, RED, YELLOW};
 
-/// The server's maximum number of recent lines, and the default where a person reads them.
+/// The server's largest limit, and the default where a person reads the lines.
 const LINES_MAX: u64 = 10_000;
 const TERMINAL_LINES: u64 = 1000;
 /// Fields that have a fixed position in a formatted line.
@@ -48,7 +48,7 @@ pub struct Logs {
     #[arg(long, value_name = "ID")]
     pub request_id: Option<String>,
     /// Maximum number of recent lines to show. Does not limit new lines with --follow [default: 1000
-    /// on a terminal or with --follow, otherwise 10000]
+    /// on a terminal or with --follow, otherwise all]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=LINES_MAX))]
     pub limit: Option<u64>,
     /// With --follow, give up if no node can be reached for this long
@@ -60,7 +60,7 @@ impl Logs {
     /// Prints log lines until the stream ends or Ctrl-C is pressed.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let limit_default =
-            if self.follow || output.is_terminal() { TERMINAL_LINES } else { LINES_MAX };
+            if self.follow || output.is_terminal() { TERMINAL_LINES } else { LogsOptions::ALL };
         let mut logs = client.logs(LogsOptions {
             follow: self.follow,
             node: self.node,

@@ -89,6 +89,33 @@ async fn any_node_merges_logs_by_time_and_reports_unreachable_members() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_lines_are_merged_from_several_pages() {
+    let cluster = start().await;
+    // The method is logged in full, so each member logs more than its page of 1 MiB.
+    let request = format!("{} /livez", "X".repeat(8000));
+    let order = Vec::from_iter((0..450).map(|number| number % 3));
+    for i in &order {
+        let headers = [("x-request-id", "r-1")];
+        assert_eq!(
+            cluster.node(*i).client.request(&request, &headers, "").await.unwrap().status,
+            405
+        );
+    }
+    let recent = fetch_complete_logs(&cluster, 0, "request_id=r-1&limit=10000").await;
+    assert!(recent.len() < order.len(), "the lines fit in one page");
+
+    let found = fetch_complete_logs(&cluster, 0, "request_id=r-1&all=true").await;
+    assert_eq!(found.len(), order.len());
+    assert!(field_values(&found, "timestamp").is_sorted());
+    assert!(found.windows(2).all(|pair| pair[0] != pair[1]));
+    assert!(fetch_complete_logs(&cluster, 0, "request_id=none&all=true").await.is_empty());
+    for query in ["all=true&follow=true", "all=true&limit=1"] {
+        let error = fetch_logs(&cluster, 0, query).await.unwrap_err().to_string();
+        assert!(error.contains("cannot be combined"), "{error}");
+    }
+}
+
 /// Returns whether `line` is a request log line rather than a notice.
 fn is_request_line(line: &LogLine) -> bool {
     line.fields.contains_key("request_id")

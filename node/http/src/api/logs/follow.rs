@@ -8,6 +8,9 @@
 //! return a line that is newer than a line which another returns only in the next poll. Lines
 //! logged after a poll started are therefore deferred to the next chunk. This keeps the stream in
 //! time order, as far as the members' clocks agree.
+//!
+//! **All lines** are read in pages, oldest first. A line is sent once no member's next page can have an
+//! earlier one, so the reader holds one page of each member.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -28,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which an unreachable member is skipped while following.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(5);
-/// Maximum number of lines per member in one chunk while following.
+/// Maximum number of lines per member in one chunk, other than the first of the most recent lines.
 const CHUNK_LINES_MAX: usize = 10_000;
 
 /// Returns the current time in the format of log timestamps.
@@ -41,6 +44,8 @@ fn now_timestamp() -> String {
 pub(super) enum StreamMode {
     /// Ends after the newest existing line.
     UntilNow,
+    /// Like [`StreamMode::UntilNow`], but begins with the oldest line in memory.
+    All,
     /// Continues until the client disconnects or the node stops.
     Follow,
 }
@@ -63,12 +68,17 @@ pub(super) struct LogReader {
 }
 
 /// The read state of one member's log.
+#[derive(Default)]
 struct MemberLog {
     name: String,
     /// The position up to which the log has been read.
     position: Option<LogPosition>,
     /// Time of the last poll, if that poll failed.
     failed_at: Option<Instant>,
+    /// For [`StreamMode::All`]: the end of the log when the stream began.
+    end: Option<LogPosition>,
+    /// For [`StreamMode::All`]: the rest of the last page.
+    unsent: Vec<String>,
 }
 
 /// The result of polling one member.
@@ -118,6 +128,9 @@ impl LogReader {
 
     /// Returns the next chunk of lines, or `None` at the end of the stream.
     pub(super) async fn next_chunk(&mut self) -> Option<String> {
+        if self.mode == StreamMode::All {
+            return self.next_page().await;
+        }
         let Some(last_sent) = self.last_sent else {
             let chunk = self.poll_members(self.limit, self.limit).await;
             self.last_sent = Some(Instant::now());
@@ -137,6 +150,40 @@ impl LogReader {
         None
     }
 
+    /// Returns the next of all lines in time order, and at last the notices.
+    async fn next_page(&mut self) -> Option<String> {
+        if self.last_sent.replace(Instant::now()).is_none() {
+            let notices = self.poll_members(0, 0).await;
+            self.deferred.push(notices);
+            self.sources.iter_mut().for_each(|source| source.end = source.position.take());
+        }
+        if !self.sources.iter().any(|source| source.has_more() || !source.unsent.is_empty()) {
+            let notices = std::mem::take(&mut self.deferred).concat();
+            return (!notices.is_empty()).then_some(notices);
+        }
+        let (node, filter) = (&self.node, &self.filter);
+        let mut reads = Vec::new();
+        for source in &mut self.sources {
+            if source.has_more() && source.unsent.is_empty() {
+                reads.push(source.read_page(node, filter));
+            }
+        }
+        self.deferred.extend(join_all(reads).await.concat());
+
+        let unfinished = self.sources.iter().filter(|source| source.has_more());
+        let page_ends =
+            unfinished.map(|source| source.unsent.last().map_or("", |it| timestamp(it)));
+        let horizon = page_ends.min().map(str::to_owned);
+        let is_due = |line: &String| horizon.as_deref().is_none_or(|it| timestamp(line) <= it);
+        let mut due = Vec::new();
+        for source in &mut self.sources {
+            let count = source.unsent.iter().rposition(is_due).map_or(0, |last| last + 1);
+            due.extend(source.unsent.drain(..count));
+        }
+        due.sort_by(|left, right| timestamp(left).cmp(timestamp(right)));
+        Some(due.concat())
+    }
+
     /// Returns the new lines in time order: at most `member_lines_max` per member, and the newest
     /// `total_lines_max` overall.
     async fn poll_members(&mut self, member_lines_max: usize, total_lines_max: usize) -> String {
@@ -148,9 +195,8 @@ impl LogReader {
         let results = join_all(reads).await;
         let lines =
             results.iter().flat_map(|result| result.lines.split_inclusive('\n')).map(str::to_owned);
-        let is_due = |line: &String| {
-            self.mode == StreamMode::UntilNow || timestamp(line) < polled_at.as_str()
-        };
+        let is_due =
+            |line: &String| self.mode != StreamMode::Follow || timestamp(line) < polled_at.as_str();
         let (mut due, later): (Vec<String>, Vec<String>) = lines.partition(is_due);
         due.extend(std::mem::replace(&mut self.deferred, later));
         // Stable: lines of one member stay in their order.
@@ -170,13 +216,29 @@ impl LogReader {
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {
             if !self.sources.iter().any(|source| source.name == name) {
-                self.sources.push(MemberLog { name, position: None, failed_at: None });
+                self.sources.push(MemberLog { name, ..MemberLog::default() });
             }
         }
     }
 }
 
 impl MemberLog {
+    /// Returns whether lines before `end` are still to be read. A restart has discarded them.
+    fn has_more(&self) -> bool {
+        let Some(end) = self.end.filter(|_| self.failed_at.is_none()) else { return false };
+        self.position.is_none_or(|position| {
+            position.process_started_us == end.process_started_us
+                && position.next_line < end.next_line
+        })
+    }
+
+    /// Fills `unsent`, and returns the notices.
+    async fn read_page(&mut self, node: &Arc<NodeState>, filter: &Filter) -> Vec<String> {
+        let PollResult { lines, notices } = self.poll_lines(node, filter, CHUNK_LINES_MAX).await;
+        self.unsent = lines.split_inclusive('\n').map(str::to_owned).collect();
+        notices
+    }
+
     async fn poll_lines(
         &mut self,
         node: &Arc<NodeState>,
@@ -186,7 +248,8 @@ impl MemberLog {
         if self.failed_at.is_some_and(|at| at.elapsed() < UNREACHABLE_BACKOFF) {
             return PollResult::default();
         }
-        let request = rpc::LogRequest::new(filter, self.position, lines_max);
+        let start = self.end.map(|end| LogPosition { next_line: 0, ..end });
+        let request = rpc::LogRequest::new(filter, self.position.or(start), lines_max);
         let response = match self.name == node.name {
             true => Ok(rpc::handle_request(&node.diagnostics.recent_logs, request)),
             false => node.call_member(&self.name, &rpc::TOPIC, &request, RESPONSE_TIMEOUT).await,
@@ -194,7 +257,8 @@ impl MemberLog {
         let (member, mut notices) = (self.name.as_str(), Vec::new());
         let lines = match response {
             Ok(LogSelection { lines, position, missed }) => {
-                self.position = Some(position);
+                // The lines that were gone before the first read are not missed.
+                let has_read = self.position.replace(position).is_some();
                 if self.failed_at.take().is_some() {
                     notices.push(Notice::new(
                         "INFO",
@@ -202,7 +266,7 @@ impl MemberLog {
                         "logs are available again".to_owned(),
                     ));
                 }
-                if missed > 0 {
+                if has_read && missed > 0 {
                     let message = format!(
                         "{missed} lines were dropped because they were logged faster than they \
                          were read"

@@ -55,7 +55,11 @@ pub(crate) struct LogsQuery {
     since: Option<String>,
     /// Returns only the lines of the request with this ID.
     request_id: Option<String>,
-    /// Maximum number of recent lines. Does not limit the lines streamed by `follow`.
+    /// Whether to return every line that the members have in memory. Excludes `follow` and `limit`.
+    #[param(default = false)]
+    all: Option<bool>,
+    /// Maximum number of recent lines, of which each member supplies up to 1 MiB. Does not limit the
+    /// lines streamed by `follow`.
     #[param(minimum = 1, maximum = 10_000, default = 1_000)]
     limit: Option<u64>,
 }
@@ -91,7 +95,7 @@ pub async fn logs(
     uri: Uri,
     request_headers: HeaderMap,
 ) -> Result<Response, Problem> {
-    let known = ["scope", "node", "follow", "level", "since", "request_id", "limit"];
+    let known = ["scope", "node", "follow", "level", "since", "request_id", "all", "limit"];
     let query = Parameters::parse(&uri, &known)?;
     let member_filter = match (query.get("scope"), node.selected_member(&query)?) {
         (None | Some("cluster"), selected) => selected,
@@ -119,7 +123,16 @@ pub async fn logs(
         request_id: query.get("request_id").map(str::to_owned),
     };
     let limit = query.limit(LIMIT_DEFAULT, LIMIT_MAX)?;
-    let mode = if query.flag("follow")? { StreamMode::Follow } else { StreamMode::UntilNow };
+    let mode = match (query.flag("all")?, query.flag("follow")?) {
+        (false, false) => StreamMode::UntilNow,
+        (false, true) => StreamMode::Follow,
+        (true, false) if query.get("limit").is_none() => StreamMode::All,
+        (true, _) => {
+            return Err(invalid_parameter(
+                "all cannot be combined with follow or limit. Remove one",
+            ));
+        }
+    };
 
     let reader = LogReader::new(
         Arc::clone(&node),
