@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, try_join_all};
 use futures_util::stream::BoxStream;
 use hearthdb_api::cluster::ClusterClock;
 use tokio::runtime::Handle;
@@ -32,6 +32,9 @@ pub const CONTENT_TYPE: &str = "application/json";
 
 /// The memory of a listed row besides its key and value: its entry before and after it is decoded.
 pub const LISTED_ROW_BYTES: usize = 256;
+
+/// Maximum number of keys that the library reads at once. For a client, each is a request.
+pub(crate) const CONCURRENT_READS_MAX: usize = 16;
 
 /// The events of a watch, before they are decoded.
 pub type Changes = BoxStream<'static, Result<Event<Bytes>>>;
@@ -244,6 +247,18 @@ pub trait Attempt: Send + Sync {
     /// whose allocation would cost as much as the read.
     fn try_get(&self, _key: &str) -> Option<Option<UnnamedEntry>> {
         None
+    }
+    /// Reads the first of `keys`, and as many of the next ones as is cheap, for a change of many rows.
+    fn get_many<'a>(
+        &'a self,
+        keys: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<Option<UnnamedEntry>>>> {
+        let reads = Vec::from_iter(keys.iter().take(CONCURRENT_READS_MAX).map(|key| self.get(key)));
+        Box::pin(try_join_all(reads))
+    }
+    /// Returns whether the cluster is known to serve no requests, so that a page may be large.
+    fn is_cluster_idle(&self) -> bool {
+        false
     }
     /// Reads a key of a queue for an enqueue. A node authorizes that as the application.
     fn get_job_row<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::limits::BULK_PAGE_BYTES_MAX;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
 use hearthdb_state::state::contents::View;
@@ -60,6 +61,7 @@ impl LocalAttempt {
             // Before the view, because a wait between the reads and the commit invites conflicts.
             caller.pace(PAGE_COST).await?;
         }
+        store.record_client_read(&caller);
         let node = &caller.node;
         let slot =
             setup::retry_during_setup(node, || store.scheduler.schedule(node, &progress)).await?;
@@ -146,6 +148,39 @@ impl LocalAttempt {
             self.authorize_read(&KeyRange::single(key)).await?;
         }
         self.get_unchecked(key).await
+    }
+
+    /// Reads the first of `keys`, up to [`BULK_PAGE_BYTES_MAX`]. Values that are adjacent in a file take one read,
+    /// and displace nothing from the cache.
+    pub(super) async fn get_many(
+        &self,
+        keys: &[String],
+    ) -> Result<Vec<Option<UnnamedEntry>>, Problem> {
+        // A pending write may take the place of any row.
+        if let Some(first) = keys.first().filter(|_| self.slot.is_some()) {
+            return Ok(vec![self.get(first).await?]);
+        }
+        let mut exist = Vec::new();
+        let mut records = Vec::new();
+        let mut bytes = 0;
+        for key in keys {
+            if !self.caller.authorization.is_application() {
+                self.authorize_read(&KeyRange::single(key)).await?;
+            }
+            let record = self.view.pin(key);
+            exist.push(record.is_some());
+            bytes += record.as_ref().map_or(0, |record| record.value_bytes());
+            records.extend(record);
+            if bytes >= BULK_PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        let store = self.caller.store().await?;
+        let _reservation = self.caller.reserve(bytes).await?;
+        let values = store.read_values(&records, true).await?;
+        let mut entries =
+            records.iter().zip(values).map(|(record, value)| new_entry(store, (), record, value));
+        Ok(exist.into_iter().map(|exists| exists.then(|| entries.next()).flatten()).collect())
     }
 
     /// Reads a row of a queue for a principal that may enqueue. A request that changes nothing has no

@@ -142,6 +142,17 @@ impl Attempt for LocalAttempt {
         Box::pin(async move { Ok(self.get(key).await?) })
     }
 
+    fn get_many<'a>(
+        &'a self,
+        keys: &'a [String],
+    ) -> BoxFuture<'a, Result<Vec<Option<UnnamedEntry>>>> {
+        Box::pin(async move { Ok(self.get_many(keys).await?) })
+    }
+
+    fn is_cluster_idle(&self) -> bool {
+        self.caller.node.store.get().is_some_and(|store| store.is_idle())
+    }
+
     fn try_get(&self, key: &str) -> Option<Option<UnnamedEntry>> {
         self.try_get(key)
     }

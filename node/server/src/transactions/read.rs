@@ -69,6 +69,13 @@ impl LocalStore {
         read_entry(caller, key, record).await
     }
 
+    /// Makes whole-table work take small steps. That work itself has a store with current reads.
+    pub(super) fn record_client_read(&self, caller: &Caller) {
+        if let Some(store) = caller.node.store.get().filter(|_| !self.is_current) {
+            store.record_client_read();
+        }
+    }
+
     /// Returns a view in which the caller may read `range`.
     pub async fn authorized_view(
         &self,
@@ -77,6 +84,7 @@ impl LocalStore {
         ignores_staleness: bool,
         revision: Option<u64>,
     ) -> Result<View, Problem> {
+        self.record_client_read(caller);
         let authorize = || caller.authorization.require(&caller.node, Action::Read, "key", range);
         if ignores_staleness || self.reads_locally() {
             // A new permission must not reveal what was deleted before it was granted.

@@ -27,7 +27,7 @@ use hearthdb_state::command::key::Key;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::watch::watcher::WatchOutcome;
 use hearthdb_store::queue::layout::is_valid_name;
-use hearthdb_store::schema::{Backfill, Defaults, FillOutcome, PAGE_ROWS_MAX, TableDeclaration};
+use hearthdb_store::schema::{Backfill, Defaults, FillOutcome, STEP_ROWS, TableDeclaration};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -218,7 +218,7 @@ impl BackfillTask {
                     self.save_checkpoint(raft, &mut writes).await?;
                 }
                 let failed = Vec::from_iter(self.report.failures.keys().cloned());
-                for keys in failed.chunks(PAGE_ROWS_MAX) {
+                for keys in failed.chunks(STEP_ROWS) {
                     self.fill_matching(raft, current_rows(raft, keys)?).await?;
                     self.fill_written(raft, &mut writes).await?;
                 }

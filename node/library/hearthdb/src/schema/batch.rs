@@ -1,4 +1,4 @@
-//! Fills the rows that a backfill has nominated, in transactions of up to 50.
+//! Fills the rows that a backfill has nominated, in the same [`Pages`] as a `for_each`.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use anyhow::ensure;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_store::schema::{Backfill, FillOutcome, PAGE_ROWS_MAX, Pages};
+use hearthdb_store::schema::{Backfill, FillOutcome, PageCursor, Pages, STEP_ROWS};
 use hearthdb_store::{Code, Error, Transaction};
 use tokio::time::sleep;
 
@@ -72,12 +72,13 @@ impl BatchWriter {
         &self,
         keys: &'a [String],
     ) -> anyhow::Result<Vec<RowResult<'a>>> {
-        let mut pages = Pages::new(keys.to_vec(), PAGE_ROWS_MAX);
+        let mut pages = Pages::new(keys.to_vec(), STEP_ROWS);
         let mut results = Vec::new();
         // One at a time, because the reads of other requests wait until the batches before them are applied.
         while let Some(batch) = pages.current() {
             ensure!(!self.node.is_stopping(), "the node is stopping");
-            let keys = keys[results.len()..][..batch.len()].iter().map(String::as_str);
+            let done = results.len();
+            let keys = keys[done..][..batch.len()].iter().map(String::as_str);
             let result = self.fill(batch).await;
             match result {
                 Ok(outcomes) => results.extend(keys.zip(outcomes.into_iter().map(Ok))),
@@ -90,11 +91,12 @@ impl BatchWriter {
                     results.extend(keys.map(|key| (key, Err(reason.clone()))));
                 }
             }
-            pages.advance();
+            pages.advance(results.len() - done);
         }
         Ok(results)
     }
 
+    /// Returns the outcomes of the first rows of `batch`.
     fn fill(&self, batch: &[String]) -> BoxFuture<'static, Result<Vec<FillOutcome>, BatchError>> {
         let store = self.guard.store.clone();
         let guard = self.guard.clone();
@@ -111,7 +113,8 @@ impl BatchWriter {
                 let is_build_stale = guard.is_stale(&history, Unit::Build);
                 let mut outcomes = Vec::new();
                 let mut earlier_outcomes = Vec::new();
-                for key in keys.iter() {
+                let mut cursor = PageCursor::new(tx, &keys, STEP_ROWS);
+                while let Some(key) = cursor.next_key().await.map_err(row_error)? {
                     for predecessor in predecessors.iter().filter(|_| !is_build_stale) {
                         earlier_outcomes.push(fill_row(&**predecessor, tx, key).await?);
                     }
@@ -131,6 +134,10 @@ impl BatchWriter {
     }
 }
 
+fn row_error(error: Error) -> BatchError {
+    BatchError::Rows(describe(&error))
+}
+
 /// Any error of the application's code fails its row, whatever its code.
 async fn fill_row(
     backfill: &dyn Backfill,
@@ -138,7 +145,7 @@ async fn fill_row(
     key: &str,
 ) -> Result<FillOutcome, BatchError> {
     match AssertUnwindSafe(backfill.fill(tx, key)).catch_unwind().await {
-        Ok(result) => result.map_err(|error| BatchError::Rows(describe(&error))),
+        Ok(result) => result.map_err(row_error),
         Err(panic) => Err(BatchError::Rows(describe_panic(&*panic))),
     }
 }

@@ -7,16 +7,14 @@ use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
 
 use crate::backend::{KeyRange, PageRequest, Progress, Projection};
+use crate::bulk::Site;
 use crate::bulk::job::{CallProgress, Fingerprint, JobCall, JobContext, Position, hash};
-use crate::bulk::{PAGE_ROWS_MAX, Pages, Site};
+use crate::bulk::pages::{DELETE_STEP_ROWS, PageCursor, Pages, STEP_ROWS};
 use crate::packed_keys::PackedKeys;
 use crate::queue::layout::JobRow;
 use crate::transaction::index_scan::index_position;
 use crate::transaction::run::RETRY_TIME_MAX;
 use crate::{Code, Error, Outcome, Result, Store, Transaction};
-
-/// Maximum number of rows in a page that only deletes.
-const DELETED_ROWS_MAX: usize = 500;
 
 const TOO_LARGE: &str = "It does not fit in one transaction, by its size, its time or its conflicts, \
     so an interruption could leave it half done. Run it in a job, which continues where it has \
@@ -116,6 +114,15 @@ impl From<Error> for PageError {
     }
 }
 
+/// The result of a transaction.
+#[derive(Clone, Copy)]
+pub(super) struct Visited {
+    /// The number of its page's keys that it has passed.
+    pub(super) keys: usize,
+    /// The number of those whose rows were still in the list.
+    pub(super) rows: u64,
+}
+
 /// What all transactions of a call share.
 struct Scope {
     range: KeyRange,
@@ -160,7 +167,7 @@ impl BulkChange {
         target.store.backend()?;
         let (job, progress) = JobContext::enter(&target.store, || target.fingerprint(kind, site))?;
         let range = target.request.remaining_range();
-        let page_rows_max = if kind == Kind::Delete { DELETED_ROWS_MAX } else { PAGE_ROWS_MAX };
+        let step_rows = if kind == Kind::Delete { DELETE_STEP_ROWS } else { STEP_ROWS };
         let mut bulk = Self {
             store: job.call().map_or(&target.store, JobCall::store).current(),
             scope: Arc::new(Scope { index: range.definition()?, range, job }),
@@ -170,7 +177,7 @@ impl BulkChange {
             phase: Phase::Dividing,
             started: Instant::now(),
             keys: PackedKeys::new(None),
-            pages: Pages::new(Vec::new(), page_rows_max),
+            pages: Pages::new(Vec::new(), step_rows),
             resumed_after: None,
             last: String::new(),
             window: None,
@@ -240,8 +247,7 @@ impl BulkChange {
             }
             self.phase = Phase::Pages;
         }
-        let Pages { keys, start, rows, .. } = &mut self.pages;
-        keys.drain(..std::mem::take(start));
+        let Pages { keys, rows, .. } = &mut self.pages;
         let missing = rows.saturating_sub(keys.len());
         keys.extend(std::iter::from_fn(|| self.keys.pop()).take(missing));
         self.keys.reserve().await.map_err(|error| error.with_rows_done(self.rows_done))?;
@@ -252,13 +258,12 @@ impl BulkChange {
             Phase::Dividing | Phase::Pages => self.pages.current().unwrap_or_default(),
         };
         let is_last = self.keys.is_empty() && keys.len() == self.pages.keys.len();
-        let position = keys.last().filter(|_| !is_last).map(|after| Position {
+        let position = || Position {
             rows: self.rows_done,
-            after: after.clone(),
+            after: String::new(),
             last: self.last.clone(),
             window: self.window.clone(),
-        });
-        let progress = position.map_or(CallProgress::Done(self.rows_done), CallProgress::At);
+        };
         let is_whole = self.phase == Phase::Whole;
         let time_left = self.scope.job.call().filter(|_| is_whole).map(JobCall::time_left);
         Ok(Some(BulkPage {
@@ -268,17 +273,19 @@ impl BulkChange {
             is_whole,
             // The rest is for pages, without which a short timeout would never let the job progress.
             deadline: time_left.and_then(|time| Instant::now().checked_add(time / 2)),
-            progress: self.scope.job.is_recorded().then_some(progress),
+            is_last,
+            step_rows: self.pages.step_rows,
+            position: self.scope.job.is_recorded().then(position),
         }))
     }
 
-    /// Takes the number of rows that the current transaction has visited.
-    pub(super) fn record(&mut self, result: Result<u64, PageError>) -> Result<()> {
+    /// Takes the result of the current transaction.
+    pub(super) fn record(&mut self, result: Result<Visited, PageError>) -> Result<()> {
         let is_whole = self.phase == Phase::Whole;
         let (error, may_fit_in_parts) = match result {
-            Ok(rows) => {
+            Ok(Visited { keys, rows }) => {
                 self.rows_done += rows;
-                self.pages.advance();
+                self.pages.advance(keys);
                 if is_whole || (self.keys.is_empty() && self.pages.current().is_none()) {
                     self.phase = Phase::Done;
                 }
@@ -301,8 +308,10 @@ impl BulkChange {
                 (error, is_limit)
             }
         };
-        let has_several_pages = is_whole && self.pages.keys.len() > self.pages.rows;
-        if !may_fit_in_parts || !(has_several_pages || self.pages.shrink()) {
+        if may_fit_in_parts && is_whole && self.pages.keys.len() > self.pages.step_rows {
+            // The largest page may have the same rows, and fail in the same way.
+            self.pages.rows = self.pages.step_rows;
+        } else if !may_fit_in_parts || !self.pages.shrink() {
             return Err(error.with_rows_done(self.rows_done));
         }
         if is_whole {
@@ -328,8 +337,11 @@ pub(super) struct BulkPage {
     scope: Arc<Scope>,
     is_whole: bool,
     deadline: Option<Instant>,
-    /// What the job records, without the number of this page's rows.
-    progress: Option<CallProgress>,
+    /// Whether no key follows `keys`.
+    is_last: bool,
+    step_rows: usize,
+    /// What the job records, without this page's rows and its last key.
+    position: Option<Position>,
 }
 
 impl BulkPage {
@@ -337,12 +349,17 @@ impl BulkPage {
         Progress { is_bulk: !self.is_whole, ..Progress::start() }
     }
 
+    pub(super) fn cursor<'a>(&'a self, tx: &'a Transaction) -> PageCursor<'a> {
+        let cursor = PageCursor::new(tx, &self.keys, self.step_rows);
+        if self.is_whole { cursor.whole() } else { cursor }
+    }
+
     pub(super) fn is_recorded(&self) -> bool {
-        self.progress.is_some()
+        self.position.is_some()
     }
 
     pub(super) fn unrecorded(self) -> Self {
-        Self { progress: None, ..self }
+        Self { position: None, ..self }
     }
 
     /// Returns the row of the call's job, if it has one. See [`JobCall::read_claim`].
@@ -359,14 +376,27 @@ impl BulkPage {
         self.scope.job.obstacle().or((!is_safe).then_some(TOO_LARGE))
     }
 
-    /// Writes the progress after this page, in which `rows` were visited.
-    pub(super) fn record(&self, tx: &Transaction, claim: Option<JobRow>, rows: u64) -> Result<()> {
-        match (self.scope.job.call(), claim, &self.progress) {
-            (Some(call), Some(claim), Some(progress)) => {
-                call.record(tx, claim, progress.clone().plus(rows))
+    /// Writes the progress after this transaction.
+    pub(super) fn record(
+        &self,
+        tx: &Transaction,
+        claim: Option<JobRow>,
+        visited: Visited,
+    ) -> Result<()> {
+        let (Some(call), Some(claim), Some(position)) =
+            (self.scope.job.call(), claim, &self.position)
+        else {
+            return Ok(());
+        };
+        let rows = position.rows + visited.rows;
+        let is_done = self.is_last && visited.keys == self.keys.len();
+        let progress = match self.keys[..visited.keys].last().filter(|_| !is_done) {
+            Some(after) => {
+                CallProgress::At(Position { rows, after: after.clone(), ..position.clone() })
             }
-            _ => Ok(()),
-        }
+            None => CallProgress::Done(rows),
+        };
+        call.record(tx, claim, progress)
     }
 
     /// Returns the key at `position`, if its row still exists and is in the range.

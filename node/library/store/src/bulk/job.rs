@@ -89,16 +89,6 @@ pub(super) enum CallProgress {
     Done(u64),
 }
 
-impl CallProgress {
-    /// Adds visited rows.
-    pub(super) fn plus(mut self, more_rows: u64) -> Self {
-        if let Self::At(Position { rows, .. }) | Self::Done(rows) = &mut self {
-            *rows += more_rows;
-        }
-        self
-    }
-}
-
 /// The place between two pages.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Position {

@@ -8,6 +8,7 @@
 
 mod change;
 pub(crate) mod job;
+pub(crate) mod pages;
 
 use std::marker::PhantomData;
 use std::panic::Location;
@@ -16,15 +17,10 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::Progress;
-use crate::bulk::change::{BulkChange, BulkPage, Kind, PageError, Target};
+use crate::bulk::change::{BulkChange, BulkPage, Kind, PageError, Target, Visited};
 use crate::name::{decode_name, key_text};
 use crate::value::canonical;
 use crate::{Code, Error, Key, List, Name, Result, Store, Table, ToName, Transaction};
-
-/// Maximum number of rows in a page that runs a closure. With twice as many, the p99 of other
-/// requests' reads more than doubles.
-pub const PAGE_ROWS_MAX: usize = 50;
 
 impl<T, K: Name, O> List<T, K, Store, O> {
     /// Passes each row to `change`, and stores it if it has changed. Returns the number of rows that it
@@ -51,7 +47,7 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     /// it must have no other effect.
     ///
     /// If the change fits the limits of one transaction, it is atomic. A larger one commits pages of up to 50
-    /// rows, which give way to other writes:
+    /// rows, which give way to other writes, or of up to 1,000 while the cluster is idle:
     ///
     /// - In a job, each commit records how far the call has got. The next attempt continues there, in the order
     ///   of the keys, and a call that has finished only returns its number again.
@@ -167,8 +163,7 @@ where
     Ok(bulk.finish())
 }
 
-/// Returns the number of rows that it has visited.
-async fn change_page<T, K, F>(tx: &Transaction, page: &BulkPage, change: F) -> Result<u64>
+async fn change_page<T, K, F>(tx: &Transaction, page: &BulkPage, change: F) -> Result<Visited>
 where
     T: Serialize + DeserializeOwned,
     K: Name,
@@ -177,7 +172,9 @@ where
     let claim = page.read_claim(tx).await?;
     let mut rows = 0;
     let mut written = Vec::new();
-    for position in 0..page.keys.len() {
+    let mut cursor = page.cursor(tx);
+    while cursor.next_key().await?.is_some() {
+        let position = cursor.visited() - 1;
         let Some(key) = page.key_in_range(tx, position).await? else { continue };
         let Some(mut row) = RowUpdate::<T>::read(tx, key).await? else { continue };
         let old_write_count = tx.write_count()?;
@@ -196,8 +193,9 @@ where
             return Err(not_repeatable(&effect, reason));
         }
     }
-    page.record(tx, claim, rows)?;
-    Ok(rows)
+    let visited = Visited { keys: cursor.visited(), rows };
+    page.record(tx, claim, visited)?;
+    Ok(visited)
 }
 
 /// Runs `change` for the rows at `positions` that are still in the list. Describes the first that it changes.
@@ -258,69 +256,25 @@ async fn delete(target: Result<Target>, site: Site) -> Result<u64> {
     Ok(bulk.finish())
 }
 
-async fn commit_deletes(store: &Store, page: BulkPage) -> Result<u64, PageError> {
+async fn commit_deletes(store: &Store, page: BulkPage) -> Result<Visited, PageError> {
     let transaction = store.run(page.progress(), async move |tx| {
         delete_page(tx, &page).await.map_err(PageError::Rows)
     });
     transaction.await
 }
 
-async fn delete_page(tx: &Transaction, page: &BulkPage) -> Result<u64> {
+async fn delete_page(tx: &Transaction, page: &BulkPage) -> Result<Visited> {
     let claim = page.read_claim(tx).await?;
     let mut rows = 0;
-    for position in 0..page.keys.len() {
-        let Some(key) = page.key_in_range(tx, position).await? else { continue };
+    let mut cursor = page.cursor(tx);
+    while cursor.next_key().await?.is_some() {
+        let Some(key) = page.key_in_range(tx, cursor.visited() - 1).await? else { continue };
         tx.delete(whole_key::<()>(key));
         rows += 1;
     }
-    page.record(tx, claim, rows)?;
-    Ok(rows)
-}
-
-impl Store {
-    /// Like [`Store::transact`], for one of a [`Pages`]. It gives way to ordinary writes.
-    #[doc(hidden)]
-    pub async fn transact_page<R, E, F>(&self, body: F) -> Result<R, E>
-    where
-        F: AsyncFnOnce(&Transaction) -> Result<R, E> + Clone,
-        E: From<Error>,
-    {
-        self.run(Progress { is_bulk: true, ..Progress::start() }, body).await
-    }
-}
-
-/// Divides keys into pages. A page that fails shrinks to a tenth, and the size doubles again after each.
-#[derive(Debug)]
-pub struct Pages {
-    keys: Vec<String>,
-    start: usize,
-    rows: usize,
-    rows_max: usize,
-}
-
-impl Pages {
-    /// Begins with a page of `rows_max` keys.
-    pub fn new(keys: Vec<String>, rows_max: usize) -> Self {
-        Self { keys, start: 0, rows: rows_max, rows_max }
-    }
-
-    /// Returns the current page, or `None` after the last.
-    pub fn current(&self) -> Option<&[String]> {
-        self.keys[self.start..].chunks(self.rows).next()
-    }
-
-    /// Moves to the next page.
-    pub fn advance(&mut self) {
-        self.start = self.keys.len().min(self.start + self.rows);
-        self.rows = self.rows_max.min(2 * self.rows);
-    }
-
-    /// Shrinks the current page. Returns false if it has only one key.
-    pub fn shrink(&mut self) -> bool {
-        let rows = self.current().map_or(1, <[String]>::len);
-        self.rows = rows.div_ceil(10);
-        rows > 1
-    }
+    let visited = Visited { keys: cursor.visited(), rows };
+    page.record(tx, claim, visited)?;
+    Ok(visited)
 }
 
 /// A row that was read so that a closure can change it.

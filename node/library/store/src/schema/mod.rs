@@ -16,7 +16,7 @@ pub use defaults::Defaults;
 pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 
-pub use crate::bulk::{PAGE_ROWS_MAX, Pages};
+pub use crate::bulk::pages::{PageCursor, Pages, STEP_ROWS};
 pub use crate::index::declaration::{
     ColumnShape, check_column, check_equality_field, check_field_exists,
 };

@@ -126,6 +126,20 @@ impl Transaction {
         writes.check().map(|()| writes.count)
     }
 
+    /// Returns the size of its reads or of its writes, whichever is larger.
+    pub(crate) fn size_bytes(&self) -> usize {
+        self.snapshot.read_bytes().max(self.writes.lock().value_bytes)
+    }
+
+    pub(crate) fn is_cluster_idle(&self) -> bool {
+        self.snapshot.is_cluster_idle()
+    }
+
+    /// Reads the rows of `keys` together, so that their gets need no further read.
+    pub(crate) async fn prefetch(&self, keys: &[String]) -> Result<()> {
+        self.snapshot.prefetch(keys).await
+    }
+
     pub(crate) async fn get_json(&self, key: &str) -> Result<Option<Bytes>> {
         self.writes.lock().check()?;
         let change = self.writes.lock().change(key);

@@ -16,10 +16,9 @@ use futures_util::future::try_join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{Catalog, Expiry};
+use crate::backend::{CONCURRENT_READS_MAX, Catalog, Expiry};
 use crate::transaction::Transaction;
 use crate::transaction::change::Change;
-use crate::transaction::snapshot::CONCURRENT_READS_MAX;
 use crate::value::encode;
 use crate::value::update::{DetachedRow, EncodedRow, Update, merge};
 use crate::write::ttl_ms;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use hearthdb_api::cluster::ClusterClock;
 use hearthdb_model::limits::{
-    TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
+    BULK_PAGE_BYTES_MAX, TRANSACTION_BYTES_MAX, TRANSACTION_READ_BYTES_MAX, TRANSACTION_READS_MAX,
 };
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -16,8 +16,8 @@ use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
 use crate::backend::{
-    Attempt, Catalog, Commit, CommitOutcome, KeyRange, ListMemory, OnceRequest, Operation, Page,
-    PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
+    Attempt, CONCURRENT_READS_MAX, Catalog, Commit, CommitOutcome, KeyRange, ListMemory,
+    OnceRequest, Operation, Page, PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::range_set::RangeSet;
@@ -31,8 +31,6 @@ const READ_OVERHEAD_BYTES: usize = 128;
 const WATCHED_READS_MAX: usize = 1000;
 /// Maximum number of keys and ranges that an error names.
 const NAMED_READS_MAX: usize = 3;
-/// Maximum number of written keys that are read at once. For a client, each is a request.
-pub(super) const CONCURRENT_READS_MAX: usize = 16;
 
 const TOO_LARGE_REMEDY: &str =
     "Divide it into smaller transactions, or use `store.list(..).stream()`";
@@ -212,6 +210,31 @@ impl Snapshot {
         let read = KeyRead { entry: entry.clone(), is_returned: false };
         self.reads.lock().keys.entry(key.to_owned()).or_insert(read);
         Ok(entry)
+    }
+
+    /// Reads and records `keys`, but stops after [`BULK_PAGE_BYTES_MAX`].
+    pub(super) async fn prefetch(&self, mut keys: &[String]) -> Result<()> {
+        let bytes_max = self.read_bytes() + BULK_PAGE_BYTES_MAX;
+        while let Some(first) = keys.first().filter(|_| self.read_bytes() < bytes_max) {
+            let entries = self.read(first, self.attempt.get_many(keys)).await?;
+            let (read_keys, rest) = keys.split_at(entries.len());
+            for (key, entry) in read_keys.iter().zip(entries) {
+                self.charge(key.len() + entry.as_ref().map_or(0, |entry| entry.value.len()))?;
+                let read = KeyRead { entry, is_returned: false };
+                self.reads.lock().keys.entry(key.clone()).or_insert(read);
+            }
+            self.reserve(first, self.read_bytes()).await?;
+            keys = rest;
+        }
+        Ok(())
+    }
+
+    pub(super) fn read_bytes(&self) -> usize {
+        self.reads.lock().bytes
+    }
+
+    pub(super) fn is_cluster_idle(&self) -> bool {
+        self.attempt.is_cluster_idle()
     }
 
     /// Fails with [`Code::Duplicate`] if one of `keys` exists, and records that they must stay absent. The

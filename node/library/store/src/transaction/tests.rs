@@ -1,8 +1,9 @@
-//! Reads between writes, on a snapshot that counts the rows that it serves.
+//! Reads between writes, and pages, on a snapshot that counts the rows that it serves.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -17,6 +18,7 @@ use super::index_scan::{PARSED_ROWS, index_position};
 use crate::backend::{
     self, Attempt, Catalog, Commit, CommitOutcome, Page, PageRequest, Projection, UnnamedEntry,
 };
+use crate::bulk::pages::PageCursor;
 use crate::{Entry, Error, Index, Result, Table};
 
 #[derive(Serialize, Deserialize)]
@@ -32,6 +34,7 @@ struct CountingAttempt {
     by_rank: BTreeMap<String, Bytes>,
     /// The number of requests, and of the rows in their results.
     work: Arc<AtomicUsize>,
+    is_idle: bool,
 }
 
 impl Attempt for CountingAttempt {
@@ -65,6 +68,10 @@ impl Attempt for CountingAttempt {
         None
     }
 
+    fn is_cluster_idle(&self) -> bool {
+        self.is_idle
+    }
+
     fn is_speculative(&self) -> bool {
         false
     }
@@ -80,6 +87,10 @@ impl Attempt for CountingAttempt {
 
 /// Returns a transaction on `rows` rows whose ranks are their names, and the count of its work.
 fn begin(rows: u64) -> (Transaction, Arc<AtomicUsize>) {
+    begin_on(rows, false)
+}
+
+fn begin_on(rows: u64, is_idle: bool) -> (Transaction, Arc<AtomicUsize>) {
     let index = BY_RANK.declaration().unwrap().definition;
     let row = |id| (ROWS.key(id).as_str().to_owned(), Bytes::from(format!(r#"{{"rank":{id}}}"#)));
     let rows = BTreeMap::from_iter((0..rows).map(row));
@@ -88,7 +99,7 @@ fn begin(rows: u64) -> (Transaction, Arc<AtomicUsize>) {
         .map(|(key, json)| (index_position(&index, key, json).unwrap().unwrap(), json.clone()))
         .collect();
     let work = Arc::<AtomicUsize>::default();
-    let attempt = CountingAttempt { rows, by_rank, work: Arc::clone(&work) };
+    let attempt = CountingAttempt { rows, by_rank, work: Arc::clone(&work), is_idle };
     (Transaction::new(Box::new(attempt)), work)
 }
 
@@ -225,5 +236,28 @@ async fn reads_between_runs_of_writes_match_a_model() {
     for seed in 0..20 {
         println!("seed: {seed}");
         check_random_steps(seed).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_page_has_one_step_unless_the_cluster_is_idle_and_the_steps_are_small_and_quick() {
+    let keys = Vec::from_iter((0..100_u64).map(|id| ROWS.key(id).as_str().to_owned()));
+    for (is_idle, writes_per_row, value_bytes, time_left_s, expected) in [
+        (false, 1, 1, 3600, 10),
+        (true, 1, 1, 3600, 100),
+        (true, 25, 1, 3600, 40),
+        (true, 1, 40_000, 3600, 30),
+        (true, 1, 1, 0, 10),
+    ] {
+        let (tx, work) = begin_on(100, is_idle);
+        let mut cursor = PageCursor::new(&tx, &keys, 10);
+        cursor.deadline = Some(Instant::now() + Duration::from_secs(time_left_s));
+        while let Some(key) = cursor.next_key().await.unwrap() {
+            assert!(tx.get_json(key).await.unwrap().is_some());
+            for _ in 0..writes_per_row {
+                tx.replace(Table::<String>::new("copy/").key(key), &"x".repeat(value_bytes));
+            }
+        }
+        assert_eq!((cursor.visited(), work.load(Ordering::Relaxed)), (expected, expected));
     }
 }

@@ -498,3 +498,24 @@ async fn a_job_deletes_a_large_account_through_a_leader_kill<const ROWS: u64>() 
     assert_eq!(store.list(RECORDS).count().await?, open);
     Ok(())
 }
+
+/// The attempts follow each other closely, so the cluster would never be idle if their own commits counted.
+#[tokio::test]
+async fn pages_grow_once_the_cluster_is_idle() {
+    use hearthdb_store::schema::PageCursor;
+
+    let cluster = start(2, empty_app, &[]).await;
+    let store = cluster.store(1 - cluster.leader().await.unwrap()).current();
+    let keys = &["a", "b", "c"].map(str::to_owned);
+    wait_until("a page has several steps", async || {
+        let page = store.transact_page(async |tx| -> Result<_> {
+            let mut cursor = PageCursor::new(tx, keys, 1);
+            while let Some(key) = cursor.next_key().await? {
+                tx.add(Table::<i64>::new("").key(key), 1);
+            }
+            Ok(cursor.visited())
+        });
+        page.await.unwrap() == keys.len()
+    })
+    .await;
+}
