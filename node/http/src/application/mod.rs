@@ -97,6 +97,7 @@ impl Exchange {
         let (client, method) =
             (connection.client_address(request.headers()), request.method().clone());
         let (store, uri) = (connection.public_store(), request.uri().clone());
+        store.is_read_request.store(method.is_safe(), Ordering::Relaxed);
         let extensions = request.extensions_mut();
         extensions.insert(ConnectInfo(connection.socket_address(client)));
         extensions.insert(Arc::clone(&store).store());

@@ -17,6 +17,7 @@ use crate::request::budget::Permit;
 use crate::request::caller::Caller;
 use crate::request::pacer::Cost;
 use crate::request::problem::{Code, Problem};
+use crate::transactions::confirm::EarlyRequest;
 use crate::transactions::convert::{key_text, new_entry, to_range, to_range_request};
 use crate::transactions::local_store::LocalStore;
 use crate::transactions::read::{page_bytes, read_entries, read_entry};
@@ -52,6 +53,8 @@ pub(super) struct LocalAttempt {
     pub(super) awaits_indexes: AtomicBool,
     /// The key of the record, if the request is an exactly-once one.
     pub(super) once_key: OnceLock<Key>,
+    /// Set if the attempt is expected to need confirmation, instead of a commit.
+    pub(super) early_request: Option<EarlyRequest>,
 }
 
 impl LocalAttempt {
@@ -73,7 +76,14 @@ impl LocalAttempt {
             }
             None => store.attempt_view(&caller, &progress).await?,
         };
-        Ok(Self { slot, permit, ..Self::new(store, caller, view, freshness)? })
+        let mut attempt = Self { slot, permit, ..Self::new(store, caller, view, freshness)? };
+        if attempt.needs_confirmation(false)
+            && progress.key.is_none()
+            && LocalStore::is_in_read_request()
+        {
+            attempt.early_request = Some(EarlyRequest::send(Arc::clone(&attempt.store)));
+        }
+        Ok(attempt)
     }
 
     /// Returns an attempt on `view` that is not part of a round.
@@ -96,6 +106,7 @@ impl LocalAttempt {
             pending_reads: 0.into(),
             awaits_indexes: false.into(),
             once_key: OnceLock::new(),
+            early_request: None,
         })
     }
 

@@ -1,7 +1,7 @@
 //! The backend of an application's [`Store`]: calls of the request layer, without HTTP.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use hearthdb_state::command::context::Fence;
@@ -56,6 +56,8 @@ pub struct LocalStore {
     /// Those of this request, or of the one in which this store was cloned.
     web_sessions: OnceLock<Arc<WebSessions>>,
     writes: WriteCounts,
+    /// Whether the method of its request is one that only reads, such as `GET`.
+    pub is_read_request: AtomicBool,
     /// Set on the store of a request that is behind the layer `LocalReads`.
     position: OnceLock<Arc<Position>>,
     /// Those of the principal of the last stream that a handler has opened.
@@ -102,6 +104,7 @@ impl LocalStore {
             keeps_rights: false,
             web_sessions: OnceLock::new(),
             writes: WriteCounts::default(),
+            is_read_request: false.into(),
             position: OnceLock::new(),
             event_buffers: Mutex::default(),
             parent: None,
@@ -177,6 +180,10 @@ impl LocalStore {
 
     pub(super) fn is_in_handler() -> bool {
         with_handler(|_| ()).is_some()
+    }
+
+    pub(super) fn is_in_read_request() -> bool {
+        with_handler(|handler| handler.is_read_request.load(Ordering::Relaxed)).unwrap_or(false)
     }
 
     pub(super) fn web_sessions_of_handler() -> Option<Arc<WebSessions>> {

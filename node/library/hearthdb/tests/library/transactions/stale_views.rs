@@ -170,6 +170,46 @@ async fn a_transaction_that_writes_needs_no_read_index() {
     assert!(asked < ROUNDS + background, "{asked} read indexes for {} transactions", 2 * ROUNDS);
 }
 
+#[tokio::test]
+async fn a_get_request_asks_the_leader_before_its_closure_has_ended() {
+    const ROUNDS: u64 = 50;
+    let read = async |store: Store| -> Result<String> {
+        Ok(store.transact(async |tx| tx.get(STOCK).await).await?.unwrap_or(0).to_string())
+    };
+    // A commit needs no read index, so only one that was requested in advance shows.
+    let write = async |store: Store| -> Result<()> {
+        let transaction = store.transact(async |tx| {
+            tx.put(ROWS.key(0), &0);
+            Ok(())
+        });
+        transaction.await
+    };
+    let router = Router::new().route("/stock", get(read)).route("/row", get(write).post(write));
+    let cluster = start(3, serving(router), &[]).await;
+    let leader = cluster.leader().await.unwrap();
+    let follower = (leader + 1) % 3;
+    let reader = client(&cluster, follower);
+    for stock in 1..=3 {
+        let write = async { cluster.store(leader).put(STOCK, &stock).await.unwrap() };
+        let read = reader.send("GET /stock", &[], "");
+        assert_eq!(
+            on_stale_follower(&cluster, follower, write, read).await.text(),
+            stock.to_string()
+        );
+    }
+
+    let writer = client(&cluster, leader);
+    let send = async |request| {
+        for _ in 0..ROUNDS {
+            writer.send_ok(request, "").await;
+        }
+    };
+    let (asked, _) = read_indexes(&cluster, leader, send("GET /row")).await;
+    assert!(asked >= ROUNDS / 2, "{asked} read indexes");
+    let (asked, background) = read_indexes(&cluster, leader, send("POST /row")).await;
+    assert!(asked < ROUNDS / 2 + background, "{asked} read indexes");
+}
+
 /// Decodes only zero.
 #[derive(Serialize, Deserialize)]
 #[serde(from = "i64")]
