@@ -357,7 +357,7 @@ impl<'a> OpenIndex<'a> {
                 |(key, exists): (Key, bool)| (key, exists.then(|| values.next()).flatten());
             let changes = Vec::from_iter(keys.into_iter().map(with_value));
             let writer = Arc::clone(&self.writer);
-            let write = blocking(move || Ok(writer.lock().write(&changes)?));
+            let write = blocking(move || writer.lock().write(&changes));
             write.await.context("cannot write its file")?;
         }
         Ok(())

@@ -5,7 +5,8 @@ use std::ops::Range;
 use unicode_normalization::UnicodeNormalization;
 use unicode_normalization::char::is_combining_mark;
 
-/// Raise this whenever a text gets other words. Every index is then rebuilt.
+/// Raise this whenever a text gets other words or stems, as by another release of the stemmers. Every index
+/// is then rebuilt.
 const VERSION: u32 = 1;
 
 #[derive(Debug)]

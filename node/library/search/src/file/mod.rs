@@ -2,34 +2,94 @@
 //!
 //! A transaction changes the rows and their revision together. A power loss may undo the latest ones, which
 //! the watch then supplies again.
+//!
+//! | Table | Contents |
+//! |---|---|
+//! | `meta` | What the file was made from, and its revision |
+//! | `scopes` | An ID for each scope |
+//! | `rows` | The [terms](StoredRow) of each row. Its ID is that of its scope, and 32 bits for the row |
+//! | `postings` | For each term in each column of each scope, a [bitmap](ids) of the rows that have it |
+//! | `words` | The FTS5 index of the fields with text, if there are any |
+
+mod ids;
+mod pager;
+mod scope;
+pub(crate) mod select;
+mod write;
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::ensure;
 use bytes::Bytes;
 use hearthdb_state::command::key::Key;
-use rusqlite::types::Value as SqlValue;
-use rusqlite::{Connection, OpenFlags, OptionalExtension, params, params_from_iter};
-use serde_json::Value;
+use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
-use crate::definition::Definition;
-use crate::query::Query;
+use crate::definition::{Definition, NAME_POSITION};
+use crate::file::ids::Block;
+use crate::file::write::Batch;
 use crate::words;
 
 /// Raise this whenever the tables change. Every index is then rebuilt.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const FILE_NAME: &str = "index.sqlite";
-/// The weight of the first field in BM25. The others have 1.
-const FIRST_FIELD_WEIGHT: u32 = 4;
 /// Growth of the write-ahead log at which the writer waits for the readers, in order to empty it. SQLite
 /// does so only when there are none.
 const LOG_GROWTH_BYTES_MAX: u64 = 32 << 20;
 /// Time for that wait. It is a little more than a search may take.
 const READERS_TIMEOUT: Duration = Duration::from_millis(1200);
-/// Maximum number of skipped rows that are logged.
-const LOGGED_ROWS_MAX: u64 = 10;
+/// The scope of the rows that no search finds. They have neither postings nor words.
+const SKIPPED_SCOPE_ID: i64 = 0;
+/// Every row has the empty term at this position.
+const EVERY_ROW_POSITION: u8 = u8::MAX;
+/// Stands between the terms of a list. It does not occur in UTF-8.
+const TERM_SEPARATOR: u8 = 0xff;
+
+/// A row of the table `rows`.
+#[derive(Debug, PartialEq, Eq)]
+struct StoredRow {
+    id: i64,
+    /// See [`Definition::text_hash`].
+    text_hash: [u8; 16],
+    /// For each position, the terms with separators between them. The first is the name.
+    terms: Vec<Vec<u8>>,
+}
+
+impl StoredRow {
+    fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
+        let terms = (2..row.as_ref().column_count()).map(|index| row.get(index));
+        Ok(Self {
+            id: row.get(0)?,
+            text_hash: row.get(1)?,
+            terms: terms.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns the position and the term of each posting that has this row.
+    fn postings(&self) -> impl Iterator<Item = (u8, &[u8])> {
+        let columns = (NAME_POSITION..EVERY_ROW_POSITION).zip(&self.terms);
+        let terms = columns
+            .flat_map(|(position, terms)| split_terms(terms).map(move |term| (position, term)));
+        let is_skipped = split_row_id(self.id).0 == SKIPPED_SCOPE_ID;
+        terms.chain([(EVERY_ROW_POSITION, &b""[..])]).filter(move |_| !is_skipped)
+    }
+}
+
+fn split_terms(terms: &[u8]) -> impl Iterator<Item = &[u8]> {
+    terms.split(|byte| *byte == TERM_SEPARATOR)
+}
+
+fn row_id(scope_id: i64, id: u32) -> i64 {
+    (scope_id << 32) | i64::from(id)
+}
+
+/// The inverse of [`row_id`].
+#[expect(clippy::cast_possible_truncation, reason = "the low half is wanted")]
+fn split_row_id(row_id: i64) -> (i64, u32) {
+    (row_id >> 32, row_id as u32)
+}
 
 /// The size of an index.
 #[derive(Debug, Clone, Copy, Default)]
@@ -48,6 +108,8 @@ pub(crate) struct Writer {
     /// The size of the write-ahead log after the last attempt to empty it.
     emptied_log_bytes: u64,
     pub(crate) size: IndexSize,
+    /// The number of values without a term that have been logged.
+    invalid_values: u64,
 }
 
 /// Returns everything besides the rows that the contents of a file depend on.
@@ -78,7 +140,7 @@ impl Writer {
     ) -> anyhow::Result<Self> {
         connection.busy_timeout(READERS_TIMEOUT)?;
         let log_path = directory.join(format!("{FILE_NAME}-wal"));
-        Ok(Self { connection, definition, log_path, emptied_log_bytes: 0, size })
+        Ok(Self { connection, definition, log_path, emptied_log_bytes: 0, size, invalid_values: 0 })
     }
 
     /// Creates a file without rows and without a revision.
@@ -88,16 +150,23 @@ impl Writer {
         cluster_id: u128,
     ) -> anyhow::Result<Self> {
         let connection = connect(directory, OpenFlags::SQLITE_OPEN_CREATE)?;
-        // FTS5 keeps the words too. Without them, its scores depend on the rows that were deleted.
         connection.execute_batch(&format!(
             "BEGIN;
              CREATE TABLE meta (mark TEXT NOT NULL, revision INTEGER);
              CREATE TABLE scopes (id INTEGER PRIMARY KEY, value TEXT NOT NULL UNIQUE);
-             CREATE TABLE rows (id INTEGER PRIMARY KEY, key BLOB NOT NULL UNIQUE, scope_id INTEGER);
-             CREATE INDEX rows_by_scope ON rows (scope_id);
-             CREATE VIRTUAL TABLE words USING fts5 ({}, tokenize = 'ascii');",
-            column_names(&definition)
+             CREATE TABLE rows (id INTEGER PRIMARY KEY, text_hash, {}, UNIQUE (terms0));
+             CREATE TABLE postings (
+                 scope_id, position, term, block, ids, PRIMARY KEY (scope_id, position, term, block)
+             ) WITHOUT ROWID;",
+            term_names(&definition)
         ))?;
+        if !definition.fields.is_empty() {
+            // FTS5 keeps the words too. Without them, its scores depend on the rows that were deleted.
+            connection.execute_batch(&format!(
+                "CREATE VIRTUAL TABLE words USING fts5 ({}, tokenize = 'ascii')",
+                field_names(&definition)
+            ))?;
+        }
         connection.execute("INSERT INTO meta VALUES (?, NULL)", [mark(&definition, cluster_id)])?;
         Self::new(connection, directory, definition, IndexSize::default())
     }
@@ -122,7 +191,10 @@ impl Writer {
             rows: read_number(&connection, "SELECT count(*) FROM rows")?,
             skipped_rows: read_number(
                 &connection,
-                "SELECT count(*) FROM rows WHERE scope_id IS NULL",
+                &format!(
+                    "SELECT count(*) FROM rows WHERE id < {}",
+                    row_id(SKIPPED_SCOPE_ID + 1, 0)
+                ),
             )?,
             disk_bytes: read_disk_bytes(&connection)?,
         };
@@ -130,90 +202,19 @@ impl Writer {
     }
 
     /// Puts or deletes rows. Readers see none of that until the [commit](Writer::commit).
-    pub(crate) fn write(&mut self, changes: &[(Key, Option<Bytes>)]) -> rusqlite::Result<()> {
-        let Self { connection, definition, size, .. } = self;
+    pub(crate) fn write(&mut self, changes: &[(Key, Option<Bytes>)]) -> anyhow::Result<()> {
+        let Self { connection, definition, size, invalid_values, .. } = self;
         if connection.is_autocommit() {
             connection.execute_batch("BEGIN")?;
         }
-        let columns = column_names(definition);
-        let prepare = |sql: &str| connection.prepare(sql);
-        let mut find_scope = prepare("SELECT id FROM scopes WHERE value = ?")?;
-        let mut find_row = prepare("SELECT id, scope_id FROM rows WHERE key = ?")?;
-        let mut find_words = prepare(&format!("SELECT {columns} FROM words WHERE rowid = ?"))?;
-        let mut insert_row = prepare("INSERT INTO rows (key, scope_id) VALUES (?, ?)")?;
-        let mut delete_row = prepare("DELETE FROM rows WHERE id = ?")?;
-        let mut vacated_scopes = Vec::new();
-        let mut deleted_ids = Vec::new();
-        let mut inserted_words = Vec::new();
         // Only the last change of a key counts.
         let mut last_changes = BTreeMap::new();
         last_changes.extend(changes.iter().map(|(key, json)| (key, json)));
+        let mut batch = Batch::new(connection, definition, size, invalid_values)?;
         for (key, json) in last_changes {
-            let json = json.as_deref();
-            let row = json.filter(|_| str::from_utf8(key).is_ok());
-            let row = row.and_then(|json| serde_json::from_slice::<Value>(json).ok());
-            let mut scope_id = None;
-            let mut words = Vec::new();
-            if let Some(row) = &row
-                && let Some(scope) = definition.scope(row)
-            {
-                let id = match find_scope.query_row([&scope], |row| row.get(0)).optional()? {
-                    Some(id) => id,
-                    None => prepare("INSERT INTO scopes (value) VALUES (?)")?.insert([&scope])?,
-                };
-                scope_id = Some(id);
-                words = definition.columns(row, &definition.word_prefix(id));
-            }
-
-            let old = find_row.query_row([&**key], |row| <(i64, Option<i64>)>::try_from(row));
-            if let Some((id, old_scope_id)) = old.optional()? {
-                let read_words =
-                    |row: &rusqlite::Row<'_>| (0..words.len()).map(|it| row.get(it)).collect();
-                if scope_id.is_some()
-                    && scope_id == old_scope_id
-                    && find_words.query_row::<Vec<String>, _, _>([id], read_words)? == words
-                {
-                    continue;
-                }
-                delete_row.execute([id])?;
-                deleted_ids.push(id);
-                vacated_scopes.extend(old_scope_id.filter(|old| Some(*old) != scope_id));
-                size.rows -= 1;
-                size.skipped_rows -= u64::from(old_scope_id.is_none());
-            }
-            if json.is_none() {
-                continue;
-            }
-
-            let id = insert_row.insert(params![&**key, scope_id])?;
-            size.rows += 1;
-            if scope_id.is_some() {
-                inserted_words.push((id, words));
-            } else {
-                size.skipped_rows += 1;
-                if size.skipped_rows <= LOGGED_ROWS_MAX {
-                    let reason = match row {
-                        Some(_) => "its scope is not a string, an integer or a boolean",
-                        None => "it is not JSON",
-                    };
-                    tracing::warn!(
-                        index = %definition,
-                        key = %key.to_string_lossy(),
-                        "no search finds this row, because {reason}"
-                    );
-                }
-            }
+            batch.change(key, json.as_ref())?;
         }
-        replace_words(connection, definition, deleted_ids, inserted_words)?;
-        vacated_scopes.sort_unstable();
-        vacated_scopes.dedup();
-        for id in vacated_scopes {
-            connection.execute(
-                "DELETE FROM scopes WHERE id = ?1 AND NOT EXISTS (SELECT 1 FROM rows WHERE scope_id = ?1)",
-                [id],
-            )?;
-        }
-        Ok(())
+        Ok(batch.finish()?)
     }
 
     /// Records that the file has the rows of `revision`. Without one, a restart discards the file.
@@ -235,72 +236,64 @@ impl Writer {
     }
 }
 
-/// FTS5 writes a new segment whenever the ID decreases, so this deletes in order and then inserts in order.
-fn replace_words(
-    connection: &Connection,
-    definition: &Definition,
-    mut deleted_ids: Vec<i64>,
-    inserted_words: Vec<(i64, Vec<String>)>,
-) -> rusqlite::Result<()> {
-    let mut delete = connection.prepare("DELETE FROM words WHERE rowid = ?")?;
-    deleted_ids.sort_unstable();
-    for id in deleted_ids {
-        delete.execute([id])?;
-    }
-    let columns = column_names(definition);
-    let values = ", ?".repeat(definition.fields.len());
-    let mut insert =
-        connection.prepare(&format!("INSERT INTO words (rowid, {columns}) VALUES (?{values})"))?;
-    for (id, words) in inserted_words {
-        let words = words.into_iter().map(SqlValue::Text);
-        insert.execute(params_from_iter([id.into()].into_iter().chain(words)))?;
-    }
-    Ok(())
-}
-
-/// Opens a connection for [`find`] or [`verify`].
+/// Opens a connection for [`select::select`] or [`verify`].
 pub(crate) fn open_reader(directory: &Path) -> rusqlite::Result<Connection> {
     connect(directory, OpenFlags::empty())
 }
 
-/// Returns the revision of the file, and the keys of its best `limit` matches at that revision.
-pub(crate) fn find(
-    connection: &mut Connection,
-    definition: &Definition,
-    scope: &str,
-    query: &Query,
-    limit: usize,
-) -> rusqlite::Result<(u64, Vec<Vec<u8>>)> {
-    let transaction = connection.transaction()?;
-    let revision = read_revision(&transaction)?;
-    let sql = "SELECT id FROM scopes WHERE value = ?";
-    let scope_id = transaction.query_row(sql, [scope], |row| row.get(0)).optional()?;
-    let Some(expression) = scope_id.and_then(|id| query.to_fts(&definition.word_prefix(id))) else {
-        return Ok((revision, Vec::new()));
-    };
-    // The IDs differ between nodes, so only the key can order equal scores.
-    let mut statement = transaction.prepare(&format!(
-        "SELECT key FROM words CROSS JOIN rows ON rows.id = words.rowid WHERE words MATCH ?
-         ORDER BY bm25(words, {FIRST_FIELD_WEIGHT}), key LIMIT {limit}"
-    ))?;
-    let keys = statement.query_map([expression], |row| row.get(0))?;
-    Ok((revision, keys.collect::<Result<_, _>>()?))
-}
-
-/// Reads the whole file. SQLite has no checksums, but this compares each of its indexes with its table.
+/// Reads the whole file. SQLite has no checksums, but this compares each index with its table.
 pub(crate) fn verify(connection: &Connection) -> anyhow::Result<()> {
     // FTS5 checks the list of segments that this connection has cached, and only a read of its table
     // refreshes that list. The transaction keeps it current until the check ends.
     let transaction = connection.unchecked_transaction()?;
-    transaction.query_row("SELECT rowid FROM words LIMIT 1", [], |_| Ok(())).optional()?;
+    if read_number(&transaction, "SELECT count(*) FROM sqlite_schema WHERE name = 'words'")? > 0 {
+        transaction.query_row("SELECT rowid FROM words LIMIT 1", [], |_| Ok(())).optional()?;
+    }
     let result: String =
         transaction.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
     ensure!(result == "ok", "its file is damaged: {result}");
+    ensure!(
+        postings_match_rows(&transaction)?,
+        "its file is damaged: a column differs from its rows"
+    );
     Ok(())
 }
 
-fn column_names(definition: &Definition) -> String {
+/// Both tables must have the same triples of a row, a position and a term, whose hashes then cancel out.
+fn postings_match_rows(connection: &Connection) -> rusqlite::Result<bool> {
+    let hasher = RandomState::new();
+    let mut difference = 0;
+    let mut toggle = |triple: (i64, u8, &[u8])| difference ^= hasher.hash_one(triple);
+    for row in connection.prepare("SELECT * FROM rows")?.query_map([], StoredRow::read)? {
+        let row = row?;
+        row.postings().for_each(|(position, term)| toggle((row.id, position, term)));
+    }
+    let mut postings = connection.prepare("SELECT * FROM postings")?;
+    let mut postings = postings.query([])?;
+    while let Some(posting) = postings.next()? {
+        let scope_id = posting.get(0)?;
+        let position = posting.get(1)?;
+        let term = posting.get_ref(2)?.as_blob()?;
+        let block = Block { number: posting.get(3)?, encoded: posting.get_ref(4)?.as_blob()? };
+        block.ids().for_each(|id| toggle((row_id(scope_id, id), position, term)));
+    }
+    Ok(difference == 0)
+}
+
+fn find_scope(connection: &Connection, scope: &str) -> rusqlite::Result<Option<i64>> {
+    let sql = "SELECT id FROM scopes WHERE value = ?";
+    connection.query_row(sql, [scope], |row| row.get(0)).optional()
+}
+
+/// Returns the columns of the table `words`.
+fn field_names(definition: &Definition) -> String {
     Vec::from_iter((0..definition.fields.len()).map(|number| format!("field{number}"))).join(", ")
+}
+
+/// Returns the columns of the table `rows` that have terms.
+fn term_names(definition: &Definition) -> String {
+    let positions = 0..=definition.columns.len();
+    Vec::from_iter(positions.map(|position| format!("terms{position}"))).join(", ")
 }
 
 /// Returns 0 if there is none.
@@ -322,7 +315,7 @@ fn overlapping_readers_do_not_let_the_log_grow() {
     use std::sync::mpsc::{RecvTimeoutError, channel};
 
     let directory = tempfile::tempdir().unwrap();
-    let definition = Definition { table: String::new(), fields: &["text"], scope_field: None };
+    let definition = Definition { fields: &["text"], ..Definition::default() };
     let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
     writer.commit(None).unwrap();
     // Only this test's own rule can empty the log, and it waits for as long as the reader needs.
@@ -352,7 +345,7 @@ fn overlapping_readers_do_not_let_the_log_grow() {
 #[test]
 fn a_used_connection_tells_later_writes_from_damage() {
     let directory = tempfile::tempdir().unwrap();
-    let definition = Definition { table: String::new(), fields: &["text"], scope_field: None };
+    let definition = Definition { fields: &["text"], ..Definition::default() };
     let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
     writer.commit(None).unwrap();
     let reader = open_reader(directory.path()).unwrap();
@@ -368,4 +361,19 @@ fn a_used_connection_tells_later_writes_from_damage() {
     writer.connection.execute_batch("UPDATE words_content SET c0 = 'other'").unwrap();
     let error = verify(&reader).unwrap_err().to_string();
     assert!(error.contains("its file is damaged"), "{error}");
+}
+
+#[test]
+fn a_changed_posting_is_damage() {
+    let directory = tempfile::tempdir().unwrap();
+    let definition = Definition { columns: &["tags[]"], ..Definition::default() };
+    let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
+    writer.write(&[("a".into(), Some(r#"{"tags":[1,2]}"#.into()))]).unwrap();
+    writer.commit(Some(1)).unwrap();
+    verify(&writer.connection).unwrap();
+    writer
+        .connection
+        .execute_batch("UPDATE postings SET ids = x'0003' WHERE position = 1")
+        .unwrap();
+    assert!(verify(&writer.connection).unwrap_err().to_string().contains("a column differs"));
 }
