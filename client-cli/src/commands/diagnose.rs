@@ -13,11 +13,12 @@ use hearth_client::diagnosis::Diagnosis;
 use hearth_client::error::Error;
 use hearth_client::tokens::redact;
 use hearthdb_api::diagnosis::OMISSIONS_FILE;
+use hearthdb_model::terminal::escape_line;
 use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, format_size};
+use crate::support::text::format_size;
 
 /// The files that have no key or value even if a member does not omit those.
 const DATA_FREE_FILES: [&str; 3] = ["node.json", "machine.txt", "disk.txt"];
@@ -102,7 +103,7 @@ impl Diagnose {
             }),
             Format::Table => {
                 diagnoses.iter().try_for_each(|diagnosis| {
-                    output.line(&escape_control_chars(&summary_line(diagnosis)))
+                    output.line(&escape_line(&summary_line(diagnosis)))
                 })?;
                 output.line(&format!("wrote {file}, {}", format_size(bytes)))
             }

@@ -8,11 +8,12 @@ use hearth_client::cluster::{
     BackupState, BackupStatus, ClusterStatus, Member, MemberState, Role, RowFailure,
     ScheduleStatus, SearchIndexStatus, TableScan, TableScanState,
 };
+use hearthdb_model::terminal::{escape_line, quote_path};
 
 use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, RED, YELLOW};
-use crate::support::text::{escape_control_chars, format_size, format_time_ms, shell_quote};
+use crate::support::text::{format_size, format_time_ms};
 use crate::support::warning::Warning;
 
 /// How long to wait for the cluster IDs of the other endpoints.
@@ -81,9 +82,7 @@ impl Status {
         for member in cluster.members.iter().filter(|member| !member.awaited) {
             if let Some(error) = &member.error {
                 let (Member { name, peer, .. }, cause) = (member, unreachable_cause(member, error));
-                output.line(&escape_control_chars(&format!(
-                    "{name} is unreachable at {peer}: {cause}"
-                )))?;
+                output.line(&escape_line(&format!("{name} is unreachable at {peer}: {cause}")))?;
             }
         }
         for warning in cluster.members.iter().filter_map(Warning::of_member) {
@@ -115,7 +114,7 @@ impl Status {
                 output.line(&format!("{name} has repaired {files}. Check its disk"))?;
             }
             for path in &member.aside_directories {
-                let path = shell_quote(&escape_control_chars(path));
+                let path = quote_path(path.as_ref());
                 output.line(&format!(
                     "{name} keeps its earlier data. When you no longer need it, run there: rm -r {path}"
                 ))?;
@@ -138,7 +137,7 @@ impl Status {
             output.line(&summary(cluster))?;
         }
         if let Some(line) = describe_applications(cluster) {
-            output.line(&escape_control_chars(&line))?;
+            output.line(&escape_line(&line))?;
         }
         for node in &cluster.stale_release_nodes {
             let text = "two later ones have started, so it runs no backfill or is not ready. Deploy the newest";
@@ -157,7 +156,7 @@ impl Status {
         if let Some(history) = &cluster.history {
             let time = history.oldest_time.as_ref().map(|time| format!("{time}, "));
             let hold = history.hold_ms.map(|ms| format!("; held for {}", format_whole_seconds(ms)));
-            output.line(&escape_control_chars(&format!(
+            output.line(&escape_line(&format!(
                 "history: back to {}revision {}; retention {}{}",
                 time.unwrap_or_default(),
                 history.oldest_revision,
@@ -209,7 +208,7 @@ fn print_damaged_histories(members: &[Member], output: &mut Output<'_>) -> Resul
              revision {lowest}: hearth kv compact {lowest}"
         ),
     };
-    output.line(&escape_control_chars(&remedy))
+    output.line(&escape_line(&remedy))
 }
 
 fn print_search_indexes(
@@ -235,7 +234,7 @@ fn print_search_indexes(
     output.table(header, indexes.iter().map(row).collect())?;
     for SearchIndexStatus { name, node, error, .. } in indexes {
         if let Some(error) = error {
-            output.line(&escape_control_chars(&format!("{name} has failed on {node}: {error}")))?;
+            output.line(&escape_line(&format!("{name} has failed on {node}: {error}")))?;
         }
     }
     Ok(())
@@ -275,7 +274,7 @@ fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(),
         for RowFailure { key, error } in &scan.failures {
             if printed.insert((scan.subject(), key)) {
                 let line = format!("{} fails for {key}: {error}", scan.subject());
-                output.line(&escape_control_chars(&line))?;
+                output.line(&escape_line(&line))?;
             }
         }
     }
@@ -290,7 +289,7 @@ fn print_backup(backup: &BackupStatus, output: &mut Output<'_>) -> Result<(), Fa
         (None, _) => "no reachable member knows of one".to_owned(),
     };
     let schedule = backup.interval_ms.map(|ms| format!("; scheduled every {}", format_ms(ms)));
-    let text = escape_control_chars(&(last + &schedule.unwrap_or_default()));
+    let text = escape_line(&(last + &schedule.unwrap_or_default()));
     match backup.state {
         BackupState::Disabled => {}
         BackupState::Stale | BackupState::None => {
@@ -484,7 +483,7 @@ fn summary(cluster: &ClusterStatus) -> String {
         .as_deref()
         .filter(|_| reachable >= quorum)
         .map_or_else(|| "no leader".to_owned(), |name| format!("leader {name}"));
-    escape_control_chars(&format!(
+    escape_line(&format!(
         "quorum {quorum} of {voters}, {reachable} voter{} reachable; {leader}; term {}; revision \
          {}; level {} (as seen by {})",
         if reachable == 1 { "" } else { "s" },

@@ -1,10 +1,10 @@
 //! The names of tables and rows, as users type and read them.
 
 use hearth_client::tables::{TableList, TableSummary};
+use hearthdb_model::terminal::shell_quote;
 use hearthdb_store::schema::{PlainPart, decode_plain_key};
 
 use crate::support::failure::Failure;
-use crate::support::text::shell_quote;
 
 /// Returns the table with this prefix or name, if there is one. As in SQL, case need not match.
 pub(crate) fn find_table<'a>(

@@ -11,6 +11,7 @@ use hearth_client::tokens;
 use hearthdb_api::text::file::read_text;
 use hearthdb_etcd_api::proto::AuthenticateRequest;
 use hearthdb_etcd_api::{Client, Status};
+use hearthdb_model::terminal::quote_path;
 
 use super::failure::Failure;
 use super::output::Output;
@@ -121,7 +122,8 @@ pub(crate) fn read_secret(
     // The mode of a pipe, such as one created by the shell's `<(…)`, is irrelevant.
     if metadata.is_file() && metadata.mode() & other_users != 0 {
         output.note(&format!(
-            "{kind} file {file} is accessible to other users: run chmod 600 {file}"
+            "{kind} file {file} is accessible to other users: run chmod 600 {}",
+            quote_path(path)
         ));
     }
     let text = read_text(opened, FILE_BYTES_MAX).map_err(read_error)?;

@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use hearth_client::error::{Code, Error, Outcome, Problem};
+use hearthdb_model::terminal::shell_flag;
 
 use super::text::format_size;
 
@@ -89,7 +90,8 @@ impl Failure {
             }
             Self::Client(Error::OutcomeUnknown { idempotency_key: Some(key), .. }) => {
                 return Some(format!(
-                    "retry with --idempotency-key {key} to apply the write exactly once"
+                    "retry with {} to apply the write exactly once",
+                    shell_flag("--idempotency-key", &key.to_string())
                 ));
             }
             Self::Client(Error::OutcomeUnknown { idempotency_key: None, .. }) => {

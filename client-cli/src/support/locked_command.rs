@@ -16,6 +16,7 @@ use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
 use hearth_client::unstable::backoff_delay;
 use hearth_client::watch::ElectionUpdate;
+use hearthdb_model::terminal::shell_quote;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -301,7 +302,10 @@ impl<'a> LockedCommand<'a> {
             sleep(PROGRESS_DELAY).await;
             options.print_progress(
                 output,
-                &format!("waiting for {name}; `hearth lock {name}` shows who holds it"),
+                &format!(
+                    "waiting for {name}; `hearth lock {}` shows who holds it",
+                    shell_quote(name)
+                ),
             );
             pending().await
         };

@@ -7,8 +7,9 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use hearthdb_model::terminal::quote_path;
+
 use super::failure::Failure;
-use super::text::quote_path;
 
 pub(crate) const DEFAULT_PROGRAM: &str = "hearthd";
 

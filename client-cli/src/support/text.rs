@@ -1,21 +1,10 @@
 //! Human-readable formatting of text, sizes and durations.
 
-use std::path::Path;
 use std::time::Duration;
 
-/// Escapes characters that would break a line or control a terminal. Line breaks and tabs become
-/// `\n`, `\r` and `\t`, and other control characters become `�`.
-pub(crate) fn escape_control_chars(text: &str) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        match c {
-            '\n' | '\r' | '\t' => escaped.extend(c.escape_default()),
-            c if c.is_control() => escaped.push(char::REPLACEMENT_CHARACTER),
-            c => escaped.push(c),
-        }
-    }
-    escaped
-}
+pub(crate) use hearthdb_model::terminal::{
+    escape_line as escape_control_chars, quote_path, shell_quote,
+};
 
 /// Formats a count with a noun that has a regular plural: `1 key`, `2 keys`.
 pub(crate) fn format_count(count: u64, noun: &str) -> String {
@@ -54,20 +43,6 @@ pub(crate) fn format_ttl(time: Option<Duration>) -> String {
     }
 }
 
-/// Quotes `text`, if necessary, for use as a single shell word.
-pub(crate) fn shell_quote(text: &str) -> String {
-    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', r"'\''"))
-}
-
-/// Like [`shell_quote`], for a path.
-pub(crate) fn quote_path(path: &Path) -> String {
-    shell_quote(&path.to_string_lossy())
-}
-
 /// Formats milliseconds since the Unix epoch in RFC 3339, unless that cannot express them.
 pub fn format_time_ms(time_ms: u64) -> Option<String> {
     /// The start of the year 10000.
@@ -81,7 +56,7 @@ pub fn format_time_ms(time_ms: u64) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use super::{format_size, format_ttl, shell_quote};
+    use super::{format_size, format_ttl};
 
     #[test]
     fn formats_ttl_in_suitable_unit() {
@@ -97,20 +72,6 @@ mod tests {
             assert_eq!(format_ttl(Some(Duration::from_millis(ms))), expected, "{ms}");
         }
         assert_eq!(format_ttl(None), "");
-    }
-
-    #[test]
-    fn quotes_shell_words_only_when_needed() {
-        for (text, word) in [
-            ("/a/b-c.crt", "/a/b-c.crt"),
-            ("https://[::1]:8080", "'https://[::1]:8080'"),
-            ("my certs/ca.crt", "'my certs/ca.crt'"),
-            ("it's", r"'it'\''s'"),
-            ("$(x)", "'$(x)'"),
-            ("", "''"),
-        ] {
-            assert_eq!(shell_quote(text), word, "{text}");
-        }
     }
 
     #[test]

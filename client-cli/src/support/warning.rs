@@ -2,10 +2,10 @@
 //! never change an exit code, because rolling restarts wait on those.
 
 use hearth_client::cluster::{ClusterStatus, Member, QueueStatus};
+use hearthdb_model::terminal::shell_command;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Output, YELLOW};
-use crate::support::text::shell_quote;
 
 /// A line such as `QUEUE mail IS PAUSED: none of its jobs starts`.
 #[derive(PartialEq, Eq)]
@@ -43,7 +43,7 @@ impl Warning {
     }
 
     fn paused(queue: &QueueStatus) -> Self {
-        let command = format!("hearth queue resume {}", shell_quote(&queue.name));
+        let command = shell_command("hearth queue resume", &[&queue.name], "");
         Self {
             heading: format!("QUEUE {} IS PAUSED", queue.name),
             text: format!("none of its jobs starts. To resume it, run `{command}`"),

@@ -2,7 +2,7 @@
 
 import { columnInfo, formatValue, readColumn } from './columns.js';
 import { button, span, update } from './dom.js';
-import { formatCount, quoteForShell } from './format.js';
+import { formatCommand, formatCount } from './format.js';
 import { scanPages } from './row-pages.js';
 import { typeClass } from './rows.js';
 import { saveFile } from './value.js';
@@ -41,7 +41,7 @@ export function createCsvDownload(signal, table, query, findColumns) {
     const { rows, next, scanned } = await scanPages(signal, table.prefix, { ...query, after: null }, isTooLarge);
     if (signal.aborted) return;
     if (next !== null) {
-      const command = `hearth table export ${quoteForShell(table.prefix)}`;
+      const command = formatCommand('hearth table export', table.prefix);
       throw new Error(`it stopped after ${formatCount(scanned, 'row')}. Narrow the lookup, or run ${command}`);
     }
     saveFile(`${table.name}.csv`, toCsv(table, findColumns(rows), rows));

@@ -34,8 +34,21 @@ export function formatAge(time) {
   return hours > 1 ? `${hours} h` : minutes > 1 ? `${minutes} min` : `${seconds} s`;
 }
 
-export const quoteForShell = text =>
-  /^[\w./-]+$/.test(text) ? text : `'${text.replaceAll("'", "'\\''")}'`;
+export function quoteForShell(text) {
+  if (/^[\w./-]+$/.test(text)) return text;
+  // A page shows no control character, and a terminal obeys one that is pasted.
+  const control = /[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu;
+  if (!text.match(control)) return `'${text.replaceAll("'", "'\\''")}'`;
+  const toOctal = byte => `\\${byte.toString(8).padStart(3, '0')}`;
+  const encode = character => Array.from(new TextEncoder().encode(character), toOctal).join('');
+  return `$'${text.replace(/['\\]/g, '\\$&').replace(control, encode)}'`;
+}
+
+/** Returns a command with one quoted operand. One that looks like an option comes last, after `--`. */
+export function formatCommand(command, operand, ...flags) {
+  const word = quoteForShell(operand);
+  return (operand.startsWith('-') ? [command, ...flags, '--', word] : [command, word, ...flags]).join(' ');
+}
 
 /** Describes when a listed key expires. */
 export function formatExpiry(item) {

@@ -6,12 +6,12 @@
 import { button, createTable, el, pageLinks, span, update } from './dom.js';
 import {
   escapeInvisible,
+  formatCommand,
   formatCount,
   formatDuration,
   formatName,
   formatNumber,
   formatTime,
-  quoteForShell,
 } from './format.js';
 import { listKeys } from './kv.js';
 import { nameParameter } from './names.js';
@@ -45,7 +45,7 @@ function queueRow(queue, selected) {
 function renderInterrupted({ name, interrupted, interrupted_reason: reason }) {
   const jobs = `${formatCount(interrupted, 'interrupted job')} of ${formatName(name)}`;
   const [verb, pronoun] = interrupted === 1 ? ['waits', 'it'] : ['wait', 'them'];
-  const command = `hearth queue retry ${quoteForShell(name)} --all --state interrupted`;
+  const command = formatCommand('hearth queue retry', name, '--all --state interrupted');
   return el('p', { className: 'notice warn' }, `${jobs} ${verb} for ${reason}. `,
     `To release ${pronoun}, at the risk of crashing another voter, run `, el('code', {}, command));
 }
@@ -53,12 +53,13 @@ function renderInterrupted({ name, interrupted, interrupted_reason: reason }) {
 /** Names the paused queues, and those whose due jobs have no worker, like `hearth status`. */
 export function renderIdleQueues({ queues = [], queues_paused: areAllPaused }) {
   const notice = (...parts) => el('p', { className: 'notice warn' }, ...parts);
-  const resume = which => el('code', {}, `hearth queue resume ${which}`);
+  const resume = name => el('code', {}, formatCommand('hearth queue resume', name));
+  const resumeAll = el('code', {}, 'hearth queue resume --all');
   const names = queues.map(({ name }) => formatName(name)).join(', ');
   const paused = areAllPaused
-    ? [notice(`All queues are paused${names && `: ${names}`}. To resume them, run `, resume('--all'))]
+    ? [notice(`All queues are paused${names && `: ${names}`}. To resume them, run `, resumeAll)]
     : queues.filter(queue => queue.paused).map(({ name }) =>
-        notice(`The queue ${formatName(name)} is paused. To resume it, run `, resume(quoteForShell(name))));
+        notice(`The queue ${formatName(name)} is paused. To resume it, run `, resume(name)));
   const unserved = queues.filter(it => !it.node && (it.overdue_ms > 0 || it.running > 0 || it.interrupted > 0));
   const runbook = link('runbook', { page: 'alerts', section: 'hearthjobnotrunning' });
   return [
@@ -145,7 +146,7 @@ function createFailedJobs(signal, queue, after) {
     table.show(items.map(item => jobRow(item, prefix, retry)));
     update(pages, pageLinks(after, next, after => link('queues', { queue, after })));
   });
-  const command = el('code', {}, `hearth queue retry ${quoteForShell(queue)} --all`);
+  const command = el('code', {}, formatCommand('hearth queue retry', queue, '--all'));
   const hint = el('p', { className: 'muted' }, 'Remove the cause, then retry a job, or run ', command);
   return [el('h2', {}, `Failed jobs of ${formatName(queue)}`), hint, writer.element, controls, pages];
 }

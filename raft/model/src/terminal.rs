@@ -1,6 +1,5 @@
 //! Text for terminals and shells.
 
-use std::borrow::Cow;
 use std::path::Path;
 
 /// Returns whether `c` controls a terminal instead of showing on it: C0, DEL, C1, and the
@@ -11,9 +10,9 @@ pub fn is_control(c: char) -> bool {
 
 /// Returns `text` as one harmless line. Control characters become JSON's escapes, such as `\n` and
 /// `\u001b`, so compact JSON keeps its meaning.
-pub fn escape_line(text: &str) -> Cow<'_, str> {
+pub fn escape_line(text: &str) -> String {
     if !text.contains(is_control) {
-        return Cow::Borrowed(text);
+        return text.to_owned();
     }
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
@@ -23,7 +22,7 @@ pub fn escape_line(text: &str) -> Cow<'_, str> {
             c => escaped.push(c),
         }
     }
-    Cow::Owned(escaped)
+    escaped
 }
 
 /// Like [`escape_line`], but keeps tabs and line ends (LF and CRLF).
@@ -39,8 +38,13 @@ pub fn escape_lines(text: &str) -> String {
 }
 
 /// Quotes `text`, if necessary, as one word of a POSIX shell. The result has no control character,
-/// so it can be printed and copied. A word that begins with `-` still needs `--` before it.
+/// so it can be printed and copied. A NUL cannot be part of any argument.
 pub fn shell_quote(text: &str) -> String {
+    // shlex would also quote `a=1,b=2` and `Müller`.
+    let is_plain = |c: char| c.is_alphanumeric() || "-_./:=,@%+".contains(c);
+    if !text.is_empty() && !text.starts_with('=') && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
     if !text.contains(is_control)
         && let Ok(word) = shlex::try_quote(text)
     {
@@ -60,9 +64,28 @@ pub fn shell_quote(text: &str) -> String {
     word + "'"
 }
 
-/// Like [`shell_quote`], for a path.
+/// Like [`shell_quote`], for a path. The result never looks like an option.
 pub fn quote_path(path: &Path) -> String {
-    shell_quote(&path.to_string_lossy())
+    let text = path.to_string_lossy();
+    shell_quote(&if text.starts_with('-') { format!("./{text}") } else { text.into_owned() })
+}
+
+/// Returns `flag`, such as `--prefix`, with its quoted value.
+pub fn shell_flag(flag: &str, value: &str) -> String {
+    let separator = if value.starts_with('-') { '=' } else { ' ' };
+    format!("{flag}{separator}{}", shell_quote(value))
+}
+
+/// Returns a command with its quoted `operands`, and with `flags`, which must be quoted already. If
+/// an operand looks like an option, they all come last, after `--`.
+pub fn shell_command(command: &str, operands: &[&str], flags: &str) -> String {
+    let words = Vec::from_iter(operands.iter().map(|operand| shell_quote(operand))).join(" ");
+    let parts = if operands.iter().any(|operand| operand.starts_with('-')) {
+        vec![command, flags, "--", &words]
+    } else {
+        vec![command, &words, flags]
+    };
+    Vec::from_iter(parts.into_iter().filter(|part| !part.is_empty())).join(" ")
 }
 
 #[cfg(test)]
@@ -83,6 +106,14 @@ mod tests {
     fn escaped_json_keeps_its_meaning() {
         let json = serde_json::to_string(HOSTILE).unwrap();
         assert_eq!(serde_json::from_str::<String>(&escape_line(&json)).unwrap(), HOSTILE);
+    }
+
+    #[test]
+    fn no_argument_becomes_an_option() {
+        assert_eq!(shell_command("get", &["a b"], "--all"), "get 'a b' --all");
+        assert_eq!(shell_command("get", &["a", "-b"], "--all"), "get --all -- a -b");
+        assert_eq!(shell_flag("--after", "-b"), "--after=-b");
+        assert_eq!(quote_path(Path::new("-rf")), "./-rf");
     }
 
     #[test]

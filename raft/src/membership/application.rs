@@ -4,6 +4,8 @@
 //! [while it runs](crate::store::maintenance::application). This protects against mistakes, not
 //! against a node that gives a false name.
 
+use hearthdb_model::terminal::shell_flag;
+
 /// The program that uses the store.
 #[derive(Debug, Clone)]
 pub struct Application {
@@ -23,9 +25,10 @@ impl Application {
                 Err(format!(
                     "the cluster belongs to the application {other:?}, but this program is {:?}. Correct \
                      data_dir, join or initial_cluster or, to take over the cluster and its data, start \
-                     with --accept-application {other:?} (HEARTH_ACCEPT_APPLICATION for dev). To only \
+                     with {} (HEARTH_ACCEPT_APPLICATION for dev). To only \
                      repair its data, also add --store-only",
-                    self.name
+                    self.name,
+                    shell_flag("--accept-application", other)
                 ))
             }
             _ => Ok(()),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hearthdb_io::storage_error::{is_corruption, is_newer_version};
+use hearthdb_model::terminal::quote_path;
 use hearthdb_state::command::index::IndexViolation;
 use hearthdb_state::command::reply::Rejection;
 use hearthdb_state::state::event::EventId;
@@ -54,7 +55,8 @@ pub enum OpenError {
          cluster that has members at the same addresses; no file was deleted. To return to the \
          older cluster, mount this node's disk or, if it is lost, start the node once with --rejoin \
          --join HOST:PORT, the peer address of a running member. To keep the new cluster, run \
-         `hearth cluster bootstrap --confirm --data-dir {path}` on one node"
+         `hearth cluster bootstrap --confirm --data-dir {}` on one node",
+ quote_path(.path.as_ref())
     )]
     Superseded {
         /// The data directory.

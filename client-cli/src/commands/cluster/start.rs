@@ -5,9 +5,9 @@ use hearth_client::cluster::{ClusterStatus, Member};
 use hearth_client::endpoint::{Endpoint, is_loopback};
 use hearth_client::unstable::RequestKind;
 use hearthdb_api::headers::HEARTH_TOKEN_FILE;
+use hearthdb_model::terminal::{shell_command, shell_flag, shell_quote};
 
 use crate::support::program::DEFAULT_PROGRAM;
-use crate::support::text::shell_quote;
 
 /// The first client port tried for a new node when none is specified.
 const DEFAULT_HTTP_PORT: u16 = 8080;
@@ -57,7 +57,7 @@ impl Tokens {
 /// Returns the command that issues the node's TLS credentials. It must be run on the machine that
 /// holds the CAs.
 pub(super) fn issue_credentials_command(node: &NewNode<'_>) -> String {
-    format!("hearth security issue {}={}", node.name, node.peer.host())
+    shell_command("hearth security issue", &[&format!("{}={}", node.name, node.peer.host())], "")
 }
 
 /// Returns the command to run on the new machine. It lists every joinable member of `cluster` in
@@ -70,7 +70,7 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
         args.insert(0, "echo 'token = []' >no-tokens.toml &&".to_owned());
         args.push("--security-tokens no-tokens.toml".to_owned());
     }
-    let mut flag = |name: &str, value: &str| args.extend([format!("--{name}"), value.to_owned()]);
+    let mut flag = |name: &str, value: &str| args.push(shell_flag(&format!("--{name}"), value));
     if node.is_secured {
         // The flags that follow override this file.
         flag("config", &format!("{}/hearthd.toml", node.name));

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use hearthdb_model::terminal::shell_command;
 use serde::Serialize;
 
 use super::contexts_path;
@@ -59,9 +60,8 @@ impl Add {
         }
         let mut contexts = Contexts::read(&file)?;
         if contexts.all.contains_key(&name) {
-            let message = format!(
-                "context {name:?} already exists: run `hearth context remove {name}` first"
-            );
+            let remove = shell_command("hearth context remove", &[&name], "");
+            let message = format!("context {name:?} already exists: run `{remove}` first");
             return Err(Failure::Failed(message));
         }
         let to_absolute = |path: &Option<PathBuf>| path.as_deref().map(absolute_path).transpose();
@@ -90,7 +90,8 @@ impl Add {
         let text = if is_current {
             format!("added {name} and made it the current context")
         } else {
-            format!("added {name}; select it with `hearth context use {name}`")
+            let select = shell_command("hearth context use", &[&name], "");
+            format!("added {name}; select it with `{select}`")
         };
         output.json_or_line(&AddOutput { name: &name, current: is_current }, &text)
     }

@@ -7,6 +7,7 @@ use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
 use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
+use hearthdb_model::terminal::shell_command;
 use serde::Serialize;
 
 use super::format::format_key_count;
@@ -16,7 +17,6 @@ use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::paged_delete::{Deletion, delete_in_pages};
-use crate::support::text::shell_quote;
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
@@ -120,11 +120,9 @@ impl Delete {
         )?;
         if is_undoable && keys > 0 && find_scope_problem(prefix).is_none() {
             output.flush()?;
-            output.note(&format!(
-                "to undo this delete: hearth kv revert {} --to {} --until {revision}",
-                shell_quote(prefix),
-                first_revision.saturating_sub(1),
-            ));
+            let period = format!("--to {} --until {revision}", first_revision.saturating_sub(1));
+            let command = shell_command("hearth kv revert", &[prefix], &period);
+            output.note(&format!("to undo this delete: {command}"));
         }
         Ok(())
     }

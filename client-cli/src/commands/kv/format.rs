@@ -5,10 +5,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use hearthdb_api::text::time::parse_time;
+use hearthdb_model::terminal::escape_line;
 use jiff::tz::TimeZone;
 use serde::Serialize;
 
-use crate::support::text::{escape_control_chars, format_count, format_size};
+use crate::support::text::{format_count, format_size};
 
 /// Maximum number of characters of a value shown in a table.
 const PREVIEW_CHARS_MAX: usize = 60;
@@ -37,7 +38,7 @@ pub(super) fn preview_value(bytes: &[u8]) -> String {
         return format!("({}, binary)", format_size(bytes.len() as u64));
     };
     let mut truncated: String =
-        escape_control_chars(&text.chars().take(PREVIEW_CHARS_MAX).collect::<String>());
+        escape_line(&text.chars().take(PREVIEW_CHARS_MAX).collect::<String>());
     if text.chars().nth(PREVIEW_CHARS_MAX).is_some() {
         truncated.push('…');
     }

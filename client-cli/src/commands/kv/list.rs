@@ -5,6 +5,7 @@ use base64::prelude::BASE64_STANDARD;
 use hearth_client::client::Client;
 use hearth_client::list;
 use hearth_client::list::{CommonPrefix, Item, PAGE_KEYS_MAX};
+use hearthdb_model::terminal::shell_flag;
 use serde::Serialize;
 
 use super::format::{ValueOutput, format_key_count, preview_value, to_millis};
@@ -181,7 +182,10 @@ impl List {
             note_revision(page.revision, page.count, output)?;
             if has_more {
                 let remedy = match last.as_ref().map(Entry::name) {
-                    Some(Ok(name)) => format!("continue with --after {name:?}"),
+                    // No argument can have a NUL.
+                    Some(Ok(name)) if !name.contains('\0') => {
+                        format!("continue with {}", shell_flag("--after", name))
+                    }
                     _ => "raise --limit".to_owned(),
                 };
                 output.note(&format!("more keys are available: {remedy}, or use --all"));

@@ -142,6 +142,7 @@ async fn history_and_prefix_deletes_match_transcript() {
         {"revision":7,"event":"delete"},{"revision":5,"event":"put","version":2,"bytes":3}]}"#;
     let earlier = r#"{"revision":9,"oldest_revision":2,"items":[{"revision":3,"event":"put"}]}"#;
     let cases = [
+        ("kv delete --prefix=-a\tb/ --yes", vec![range(true), deleted_prefix(1)]),
         ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(1)]),
         ("kv delete --prefix a/ --yes", vec![range(true), deleted_prefix(0)]),
         ("kv delete --prefix a/ --yes", vec![range(false)]),

@@ -4,10 +4,11 @@ use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, QueueStatus};
+use hearthdb_model::terminal::{escape_line, shell_command};
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, format_ttl};
+use crate::support::text::format_ttl;
 use crate::support::warning::Warning;
 
 /// Lists the queues that have a worker or jobs.
@@ -48,10 +49,9 @@ pub(crate) fn print_table(cluster: &ClusterStatus, output: &mut Output<'_>) -> R
     output.table(header, queues.iter().map(row).collect())?;
     for QueueStatus { name, interrupted_reason, .. } in queues {
         if let Some(reason) = interrupted_reason {
-            output.line(&escape_control_chars(&format!(
+            output.line(&escape_line(&format!(
                 "the interrupted jobs of {name} wait for {reason}. One of them may have crashed its \
-                 node. To run them even if that costs the quorum: hearth queue retry {name} --all \
-                 --state interrupted"
+                 node. To run them even if that costs the quorum: {}", shell_command("hearth queue retry", &[name], "--all --state interrupted")
             )))?;
         }
     }

@@ -2,6 +2,7 @@
 
 use hearth_client::client::Client;
 use hearthdb_model::keys::QUEUES_PAUSED_KEY;
+use hearthdb_model::terminal::shell_command;
 use hearthdb_store::queue::layout::QueueKeys;
 use hearthdb_store::{Key, Table};
 use serde::de::IgnoredAny;
@@ -60,8 +61,9 @@ impl Queues {
             for queue in cluster.queues.iter().filter(|queue| queue.paused) {
                 if has_key(client, &QueueKeys(&queue.name).paused()).await? {
                     output.note(&format!(
-                        "{0} stays paused. Run `hearth queue resume {0}`",
-                        queue.name
+                        "{} stays paused. Run `{}`",
+                        queue.name,
+                        shell_command("hearth queue resume", &[&queue.name], "")
                     ));
                 }
             }

@@ -2,6 +2,7 @@
 
 use futures_util::{StreamExt, TryStreamExt, future, stream};
 use hearth_client::client::Client;
+use hearthdb_model::terminal::shell_command;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 use hearthdb_store::{Id, List, Store, Table};
 use serde_json::json;
@@ -91,8 +92,8 @@ impl Selection {
             }
             if done == 0 {
                 return Err(Failure::Failed(format!(
-                    "queue {queue} has no {state} job {id}. See `hearth queue jobs {queue}`, and \
-                     pass its --state"
+                    "queue {queue} has no {state} job {id}. See `{}`, and pass its --state",
+                    shell_command("hearth queue jobs", &[queue], "")
                 )));
             }
         } else {

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_client::tokens::Role;
+use hearthdb_model::terminal::quote_path;
 use serde::Serialize;
 
 use super::DIR;
@@ -14,7 +15,6 @@ use super::node::find_copies;
 use crate::support::arguments::{name, role_parser};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::text::quote_path;
 use crate::support::{duration, private_files};
 
 /// Issues or renews a client certificate. Revoke it with `hearth security revoke`.

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_client::tokens::Role;
+use hearthdb_model::terminal::{quote_path, shell_quote};
 use serde::Serialize;
 
 use super::DIR;
@@ -17,7 +18,6 @@ use super::secret::{generate_secret, generate_token_file, hex, random_bytes};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::program::{DEFAULT_PROGRAM, ProgramArgs};
-use crate::support::text::{quote_path, shell_quote};
 use crate::support::{duration, private_files};
 
 /// Name of the initial token and client certificate.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hearthdb_model::terminal::quote_path;
 use serde::Serialize;
 
 use super::DIR;
@@ -16,7 +17,6 @@ use super::node::{
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::program::ProgramArgs;
-use crate::support::text::quote_path;
 use crate::support::{duration, private_files};
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.

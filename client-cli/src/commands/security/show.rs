@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use hearthdb_model::terminal::{quote_path, shell_command};
 use serde::Serialize;
 
 use super::DIR;
@@ -14,7 +15,6 @@ use crate::support::duration::DAY;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::private_files::read_text;
-use crate::support::text::shell_quote;
 
 /// Certificates with fewer days left than this should be renewed.
 const RENEWAL_THRESHOLD_DAYS: u64 = 30;
@@ -186,7 +186,7 @@ impl CertificateStatus {
         let Certificate { common_name: subject, role, alt_names: names, .. } = &self.certificate;
         let dir = |path: Option<&Path>| match path?.to_str()? {
             "" => Some(".".to_owned()),
-            dir => Some(shell_quote(dir)),
+            dir => Some(quote_path(Path::new(dir))),
         };
         match role.as_str() {
             // This also renews the node's peer certificate.
@@ -197,11 +197,13 @@ impl CertificateStatus {
                     .filter(|name| *name != subject && !LOOPBACK_NAMES.contains(&name.as_str()));
                 let hosts: Vec<&str> = hosts.map(String::as_str).collect();
                 let hosts = if hosts.is_empty() { "127.0.0.1".to_owned() } else { hosts.join(",") };
-                Some(format!("hearth security issue {subject}={hosts} --dir {dir}"))
+                let node = format!("{subject}={hosts}");
+                Some(shell_command("hearth security issue", &[&node], &format!("--dir {dir}")))
             }
             "read" | "write" | "admin" => {
                 let dir = dir(self.file.parent())?;
-                Some(format!("hearth security client {subject} --role {role} --dir {dir}"))
+                let flags = format!("--role {role} --dir {dir}");
+                Some(shell_command("hearth security client", &[subject], &flags))
             }
             _ => None,
         }

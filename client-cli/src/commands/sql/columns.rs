@@ -1,13 +1,13 @@
 //! Maps columns and cells to SQLite's types, and back.
 
 use hearth_client::tables::ColumnType;
+use hearthdb_model::terminal::escape_line;
 use rusqlite::types::{Value, ValueRef};
 
 use super::functions::INSTANT;
 use crate::data::rows::ValueType::{Blob, Boolean, Float, InexactNumber, Integer, WideInteger};
 use crate::data::rows::{Cell, Column, Number, to_exact_float};
 use crate::data::time::TimeStyle;
-use crate::support::text::escape_control_chars;
 
 /// The program that is to read a table's definition.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) fn definition(table: &str, columns: &[Column], reader: Reader) -> Str
         let comma = if position + 1 < columns.len() { "," } else { "" };
         definition += &format!("{}{comma} -- {}", line.trim_end(), column.info.r#type);
         if let Some(default) = column.info.default.as_ref().filter(|json| *json != "null") {
-            definition += &format!(", default {}", escape_control_chars(default));
+            definition += &format!(", default {}", escape_line(default));
         }
         definition.push('\n');
     }

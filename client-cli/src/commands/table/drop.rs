@@ -5,6 +5,7 @@ use hearth_client::cluster::Member;
 use hearth_client::kv::{Consistency, DeleteOptions};
 use hearth_client::tables::{TableList, TableSummary};
 use hearthdb_api::tables::{CATALOG_PREFIX, OWN_PREFIX, is_inside};
+use hearthdb_model::terminal::shell_flag;
 use serde_json::json;
 
 use crate::data::tables::require_table;
@@ -12,7 +13,7 @@ use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::paged_delete::delete_in_pages;
-use crate::support::text::{format_count, shell_quote};
+use crate::support::text::format_count;
 
 /// Removes a table of any size.
 #[derive(Debug, clap::Args)]
@@ -56,8 +57,10 @@ impl DropTable {
         }
         let deletion = delete_in_pages(client, prefix, output).await;
         if deletion.is_err() && !table.is_declared {
-            let prefix = shell_quote(prefix);
-            output.note(&format!("{name} is no longer listed, so run `hearth kv delete --prefix {prefix} --paged` instead"));
+            let flag = shell_flag("--prefix", prefix);
+            output.note(&format!(
+                "{name} is no longer listed, so run `hearth kv delete {flag} --paged` instead"
+            ));
         }
         let rows = deletion?.keys;
         // The entry goes last, so that the command can be repeated.

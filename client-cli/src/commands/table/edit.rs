@@ -7,6 +7,7 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::{Condition, Consistency, DeleteOptions, PutOptions};
 use hearth_client::list::ListOptions;
 use hearth_client::tables::{RowDraft, TableSummary};
+use hearthdb_model::terminal::{escape_line, shell_command, shell_quote};
 use hearthdb_store::schema::{Fields, encode_plain_name};
 use serde_json::json;
 
@@ -16,7 +17,6 @@ use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{quote, without_idempotency_key};
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, shell_quote};
 
 /// Maximum number of characters of a value in a difference.
 const SHOWN_CHARS_MAX: usize = 200;
@@ -109,7 +109,7 @@ fn parse_assignments(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let usage = || {
         let key = Vec::from_iter(table.key.iter().map(|part| part.name.to_uppercase())).join(" ");
-        format!("Write `hearth table set {} {key} FIELD=VALUE`", table.name)
+        format!("Write `hearth table set {} {key} FIELD=VALUE`", shell_quote(&table.name))
     };
     let mut values = BTreeMap::new();
     for assignment in assignments {
@@ -143,8 +143,8 @@ impl Delete {
         stored.report("deleted", revision, None, output)?;
         output.flush()?;
         output.note(&format!(
-            "to undo this: hearth kv revert {} --revision {revision}",
-            shell_quote(&table.prefix)
+            "to undo this: {}",
+            shell_command("hearth kv revert", &[&table.prefix], &format!("--revision {revision}"))
         ));
         Ok(())
     }
@@ -201,12 +201,9 @@ impl StoredRow {
         for (field, values) in changes {
             let [before, after] = values.map(|json| abbreviate(json.unwrap_or("(none)")));
             let arrow = if new.is_some() { format!(" -> {after}") } else { String::new() };
-            output.line(&escape_control_chars(&format!("{field}: {before}{arrow}")))?;
+            output.line(&escape_line(&format!("{field}: {before}{arrow}")))?;
         }
-        output.line(&escape_control_chars(&format!(
-            "{} {outcome}, revision {revision}",
-            self.plain_key
-        )))
+        output.line(&escape_line(&format!("{} {outcome}, revision {revision}", self.plain_key)))
     }
 }
 

@@ -3,10 +3,11 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_client::backup::Header;
+use hearthdb_model::terminal::escape_line;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, format_size};
+use crate::support::text::format_size;
 
 /// Prints the backup header, either one field per line or as JSON.
 pub(crate) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -26,9 +27,9 @@ pub(crate) fn print_header(header: &Header, output: &mut Output<'_>) -> Result<(
         ("data", format_size(header.data_bytes)),
         ("state hash", header.state_hash.clone()),
     ];
-    fields.iter().try_for_each(|(name, value)| {
-        output.line(&format!("{name}: {}", escape_control_chars(value)))
-    })?;
+    fields
+        .iter()
+        .try_for_each(|(name, value)| output.line(&format!("{name}: {}", escape_line(value))))?;
     omitted_lines(header).iter().try_for_each(|line| output.line(line))
 }
 
@@ -45,10 +46,10 @@ pub(crate) fn format_taken(header: &Header) -> String {
 
 /// Returns one line for each omitted key that the header names, and one for the others.
 pub(crate) fn omitted_lines(header: &Header) -> Vec<String> {
-    let named = header.omitted.iter().map(|key| escape_control_chars(key));
+    let named = header.omitted.iter().map(|key| escape_line(key));
     let mut lines: Vec<_> = named.map(|key| format!("omitted: {key}")).collect();
     if let more @ 1.. = header.omitted_keys.saturating_sub(lines.len() as u64) {
-        let node = escape_control_chars(&header.node);
+        let node = escape_line(&header.node);
         lines.push(format!("omitted: {more} more, named in the log of {node}"));
     }
     lines

@@ -17,8 +17,7 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::options::{Options, Token};
 use hearth_client::unstable::RequestKind;
 use hearthdb_api::headers::HEARTH_TOKEN_FILE;
-
-use crate::support::text::escape_control_chars;
+use hearthdb_model::terminal::escape_line;
 
 /// The name of the file in the node's data directory.
 const FILE_NAME: &str = "admin.token";
@@ -36,7 +35,7 @@ pub(super) fn find(node: &Endpoint, options: &Options) -> Result<Option<Token>, 
     let probed = thread::scope(|scope| scope.spawn(|| announced_path(node, options)).join());
     let Ok(Some(path)) = probed else { return Ok(None) };
     read_if_locked(&path).map(Some).map_err(|error| {
-        escape_control_chars(&format!(
+        escape_line(&format!(
             "cannot use the node's admin token {}: {error}. Run this as the node's user or as \
              root, or pass --token-file",
             path.display()

@@ -131,7 +131,7 @@ async fn check_lists(hearth: &CliRunner) {
         page.stderr,
         format!(
             "hearth: revision {revision}\n\
-             hearth: more keys are available: continue with --after \"list/1\", or use --all\n"
+             hearth: more keys are available: continue with --after list/1, or use --all\n"
         )
     );
     assert_eq!(

@@ -4,6 +4,7 @@
 //! the location is shared, only the member that wrote the backups has them, and that is seldom the
 //! bootstrap node. Each member therefore reports its own with its status.
 
+use hearthdb_model::terminal::quote_path;
 use hearthdb_storage::disk::data_dir::BootstrapRequest;
 
 use crate::membership::bootstrap::{EmptyNode, PeerStatus};
@@ -50,9 +51,10 @@ impl EmptyNode {
                  afresh, run `hearth cluster bootstrap{bootstrap_arguments}` on {bootstrap_node}"
             )
         };
-        let data_dir = format!(" --data-dir {}", quote(&self.client.dir.path().to_string_lossy()));
-        let restore_arguments = (self.policy.backups.as_deref())
-            .map_or_default(|location| format!(" {}{data_dir} --name {holder}", quote(location)));
+        let data_dir = format!(" --data-dir {}", quote_path(self.client.dir.path()));
+        let restore_arguments = (self.policy.backups.as_deref()).map_or_default(|location| {
+            format!(" {}{data_dir} --name {holder}", quote_path(location.as_ref()))
+        });
         let bootstrap_arguments =
             if bootstrap_node == self.name() { data_dir.as_str() } else { "" };
         let message = describe(&restore_arguments, bootstrap_arguments);
@@ -61,9 +63,4 @@ impl EmptyNode {
         }
         message
     }
-}
-
-/// Quotes `text` for a shell.
-fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hearthdb_io::fs;
+use hearthdb_model::terminal::quote_path;
 use hearthdb_state::command::level::LEVEL_LATEST;
 use hearthdb_state::types::member::Member;
 use hearthdb_storage::disk::data_dir::{BOOTSTRAP_FILE, DataDir, Identity, LOG_DIR};
@@ -140,8 +141,8 @@ fn report_aside_directories(data_dir: &Path) -> Result<Vec<PathBuf>, OpenError> 
     for path in &paths {
         tracing::warn!(
             "data from before a rejoin or recovery takes disk space. When you no longer need it, \
-             run `rm -r '{}'`",
-            path.display().to_string().replace('\'', r"'\''")
+             run `rm -r {}`",
+            quote_path(path)
         );
     }
     Ok(paths)

@@ -19,6 +19,7 @@ use std::time::Duration;
 use clap::ArgGroup;
 use hearth_client::client::Client;
 use hearth_client::list::ListOptions;
+use hearthdb_model::terminal::quote_path;
 
 use self::plan::{Header, Plan, Record, Request, Scope, find_scope_problem};
 use crate::data::moment::{Moment, find_clock_problem};
@@ -26,7 +27,7 @@ use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::text::{format_count, quote_path};
+use crate::support::text::format_count;
 
 mod file;
 mod history;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_client::tables::TableSummary;
+use hearthdb_model::terminal::{escape_line, quote_path, shell_command};
 use serde_json::{Value, json};
 
 use super::job_report::JobReport;
@@ -12,7 +13,7 @@ use crate::commands::kv::format::format_key_count;
 use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::{escape_control_chars, format_count, quote_path, shell_quote};
+use crate::support::text::format_count;
 
 /// Maximum number of keys or transactions that are shown as examples.
 const EXAMPLES_MAX: usize = 10;
@@ -193,7 +194,7 @@ impl<'a> Report<'a> {
             }
             lines.extend(examples(steps, steps_max, "  ", |step| self.step_lines(step, keys_max)));
         }
-        lines.iter().map(|line| escape_control_chars(line)).collect()
+        lines.iter().map(|line| escape_line(line)).collect()
     }
 
     fn step_lines(&self, step: &Step, keys_max: usize) -> Vec<String> {
@@ -334,16 +335,16 @@ fn key_problem(report: &Report<'_>) -> Option<String> {
 /// Returns the command of `plan` with `--by-key`, and with revisions instead of times.
 fn command_by_key(plan: &Plan) -> String {
     let header = &plan.header;
-    let names = header.scope.names.iter().map(|name| shell_quote(name));
-    let keys =
-        Vec::from_iter(names.chain(header.scope.is_exact.then(|| "--exact".to_owned()))).join(" ");
+    if let Some(file) = &header.request.undo {
+        return format!("hearth kv revert --undo {file} --by-key");
+    }
     let revisions = Vec::from_iter(header.request.revisions.iter().map(u64::to_string));
-    let arguments = match &header.request.undo {
-        Some(file) => format!("--undo {file}"),
-        None if revisions.is_empty() => {
-            format!("{keys} --to {} --until {}", header.to, header.until)
-        }
-        None => format!("{keys} --revision {}", revisions.join(",")),
+    let period = if revisions.is_empty() {
+        format!("--to {} --until {}", header.to, header.until)
+    } else {
+        format!("--revision {}", revisions.join(","))
     };
-    escape_control_chars(&format!("hearth kv revert {arguments} --by-key"))
+    let exact = if header.scope.is_exact { "--exact " } else { "" };
+    let names = Vec::from_iter(header.scope.names.iter().map(String::as_str));
+    shell_command("hearth kv revert", &names, &format!("{exact}{period} --by-key"))
 }

@@ -7,6 +7,7 @@ use anyhow::{anyhow, ensure};
 use futures_util::future::BoxFuture;
 use hearthdb_model::keys::QUEUE_PREFIX;
 use hearthdb_model::limits::NAME_BYTES_MAX;
+use hearthdb_model::terminal::shell_quote;
 use hearthdb_store::Store;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -130,7 +131,7 @@ impl Singleton {
              waits up to {} s for a spare voter. To start it now, run hearth kv delete {}",
             backoff_ms(record.interruptions) / 1000,
             SPARE_WAIT_MS_MAX / 1000,
-            RECORDS.key(&self.lock).as_str()
+            shell_quote(RECORDS.key(&self.lock).as_str())
         );
     }
 

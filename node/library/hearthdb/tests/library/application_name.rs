@@ -23,7 +23,7 @@ async fn start_ready(name: &'static str, flags: &[String], more: &[&str]) -> Nod
 
 async fn assert_refused(name: &'static str, recorded: &str, flags: &[String]) {
     let error = within_timeout(start(name, flags, &[]).await.failed()).await.to_string();
-    let remedy = format!("--accept-application {recorded:?}");
+    let remedy = format!("--accept-application {recorded}");
     assert!(error.contains(&format!("{name:?}")) && error.contains(&remedy), "{error}");
 }
 

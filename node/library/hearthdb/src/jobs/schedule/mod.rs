@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
+use hearthdb_model::terminal::shell_quote;
 use hearthdb_raft::ClockShift;
 use hearthdb_store::queue::layout::{NAME_BYTES_MAX, QueueKeys, is_valid_name};
 use hearthdb_store::{Code, Result};
@@ -134,7 +135,7 @@ impl ScheduleRunner {
                 "the schedule waits, because its latest slot is {} s ahead of the leader's clock. \
                  Correct that clock or, if an earlier one was wrong, run hearth kv delete {}",
                 (cursor_ms - now_ms) / 1000,
-                cursor_key.as_str()
+                shell_quote(cursor_key.as_str())
             );
         }
         // A slot that is still due is left to another node, which may fail.

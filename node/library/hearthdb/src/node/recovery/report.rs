@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hearthdb_model::terminal::quote_path;
 use hearthdb_raft::{NewCluster, RestoreCounts};
 
 pub(super) const CLOCK_WARNING: &str = "the system time is earlier than the time of a previous restore. Revisions still increase, \
@@ -32,7 +33,7 @@ pub(super) fn print_warnings(cluster: &NewCluster, data_dir: &Path) -> io::Resul
         writeln!(stderr, "warning: {CLOCK_WARNING}")?;
     }
     if rustix::process::geteuid().is_root() {
-        let dir = data_dir.display();
+        let dir = quote_path(data_dir);
         writeln!(
             stderr,
             "note: {dir} belongs to root. If the node runs as another user, run `chown \
