@@ -1,4 +1,4 @@
-// Downloads the selected rows of a table as CSV that PostgreSQL reads.
+// Downloads the selected rows of a table as CSV for a spreadsheet.
 
 import { columnInfo, formatValue, readColumn } from './columns.js';
 import { button, span, update } from './dom.js';
@@ -11,14 +11,18 @@ import { saveFile } from './value.js';
 const PAGES_MAX = 100;
 const BYTES_MAX = 64 * 1024 * 1024;
 
-const quote = text => `"${text.replaceAll('"', '""')}"`;
+/** A spreadsheet computes such text, even in quotes. An apostrophe before it prevents that. */
+const FORMULA = /^\s*[=+\-@＝＋－＠]/;
+
+const quote = text => `"${FORMULA.test(text) ? "'" : ''}${text.replaceAll('"', '""')}"`;
 
 /** Only null is an empty field without quotes. */
 function toField(info, json = 'null') {
   if (json === 'null') return '';
   if (typeClass(json)) return json;
   const text = formatValue(info, json);
-  // PostgreSQL does not read the name of a zone after the offset.
+  if (info.type === 'decimal' && /^-[\d.]+$/.test(text)) return text;
+  // Few programs read the name of a zone after the offset.
   return quote(info.type === 'time' ? text.replace(/(?<=.)\[.*\]$/, '') : text);
 }
 
