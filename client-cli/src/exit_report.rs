@@ -5,6 +5,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use hearth_client::error::{Code, Error, Outcome};
+use hearthdb_model::terminal::escape_lines;
 use serde::Serialize;
 
 use crate::commands::Cli;
@@ -134,9 +135,10 @@ impl ExitReport {
 
 fn print_error(text: &str) {
     let mut stderr = io::stderr().lock();
+    let text = escape_lines(text);
     let text = match text.strip_prefix(ERROR_PREFIX) {
         Some(rest) => format!("{}{rest}", RED.for_stderr().apply_to(ERROR_PREFIX)),
-        None => text.to_owned(),
+        None => text,
     };
     // If stderr is closed, there is nowhere to report the error.
     let _ = stderr.write_all(text.as_bytes());
@@ -144,10 +146,9 @@ fn print_error(text: &str) {
 
 const ERROR_PREFIX: &str = "hearth:";
 
-/// Formats an error and its hint. Replaces control characters, so that text from a server or the
-/// user stays on one line and cannot inject terminal escape sequences.
+/// Formats an error and its hint. Text from a server or the user stays on one line.
 fn format_error(error: &str, hint: Option<&str>) -> String {
-    let error: String = error.chars().map(|c| if c.is_control() { ' ' } else { c }).collect();
+    let error = error.replace(['\n', '\r', '\t'], " ");
     match hint {
         Some(hint) => format!("{ERROR_PREFIX} {error}\n  hint: {hint}\n"),
         None => format!("{ERROR_PREFIX} {error}\n"),

@@ -2,6 +2,8 @@
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
+use hearthdb_model::terminal::escape_lines;
+
 use super::failure::Failure;
 
 /// Returns [`Failure::Usage`] if stdin is not a terminal. `reason` says why a terminal is required.
@@ -22,7 +24,7 @@ pub(crate) fn confirm(question: &str) -> Result<(), Failure> {
         )));
     }
     let mut stderr = io::stderr().lock();
-    write!(stderr, "{question} [y/N] ")?;
+    write!(stderr, "{} [y/N] ", escape_lines(question))?;
     stderr.flush()?;
     let mut answer = String::new();
     stdin.lock().read_line(&mut answer)?;

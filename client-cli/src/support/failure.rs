@@ -104,7 +104,7 @@ impl Failure {
             }
             Self::Usage(_) | Self::Client(Error::Usage(_) | Error::Tls { .. }) => "see --help",
             Self::BinaryValue { .. } => {
-                "write it to a file with --out-file FILE, or to the terminal with --out-file -"
+                "write it to a file with --out-file FILE, or show it with escapes with --out-file -"
             }
             Self::Store(error) if error.outcome() == Outcome::Unknown => UNKNOWN_OUTCOME_HINT,
             Self::Store(error) if error.code() == Code::Unauthenticated => CREDENTIALS_HINT,

@@ -3,12 +3,11 @@
 use std::io::{self, BufWriter, IsTerminal, Write};
 
 use console::{Alignment, Style, measure_text_width, pad_str};
-use hearthdb_model::terminal::escape_lines;
+use hearthdb_model::terminal::{escape_line, escape_lines};
 use indicatif::ProgressStyle;
 use serde::Serialize;
 
 use super::failure::Failure;
-use super::text::escape_control_chars;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -32,7 +31,7 @@ pub struct Output<'a> {
     pub format: Format,
     /// Whether the output is a terminal. If so, a missing final newline is added and control
     /// characters are never printed.
-    is_terminal: bool,
+    pub(crate) is_terminal: bool,
     /// Whether colours are enabled.
     pub(crate) coloured: bool,
     sink: Box<dyn Write + 'a>,
@@ -89,12 +88,12 @@ impl Output<'_> {
     /// appear before it.
     pub fn note(&mut self, text: &str) {
         // If stderr is closed, there is nowhere to report the error.
-        let _ = writeln!(self.notes, "hearth: {}", escape_control_chars(&redact(text)));
+        let _ = writeln!(self.notes, "hearth: {}", escape_line(&redact(text)));
     }
 
     /// Writes one line of text.
     pub fn line(&mut self, text: &str) -> Result<(), Failure> {
-        self.sink.write_all(text.as_bytes())?;
+        self.bytes(text.as_bytes())?;
         Ok(self.sink.write_all(b"\n")?)
     }
 
@@ -135,14 +134,18 @@ impl Output<'_> {
         Ok(())
     }
 
-    /// Writes raw bytes, even to a terminal.
+    /// Writes bytes as they are, except to a terminal, which gets control characters as escapes.
     pub fn bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        if self.is_terminal {
+            let text = escape_lines(&String::from_utf8_lossy(bytes));
+            return Ok(self.sink.write_all(text.as_bytes())?);
+        }
         Ok(self.sink.write_all(bytes)?)
     }
 
     /// Writes a key on its own line. Control characters are escaped only on a terminal.
     pub fn write_key(&mut self, key: &str) -> Result<(), Failure> {
-        if self.is_terminal { self.line(&escape_control_chars(key)) } else { self.line(key) }
+        if self.is_terminal { self.line(&escape_line(key)) } else { self.line(key) }
     }
 
     /// Writes one line that consists of `spans`, each in its style if colours are enabled. Escapes
@@ -150,7 +153,7 @@ impl Output<'_> {
     pub(crate) fn styled_line(&mut self, spans: &[(Style, &str)]) -> Result<(), Failure> {
         for (style, text) in spans {
             let style = style.clone().force_styling(self.coloured);
-            write!(self.sink, "{}", style.apply_to(escape_control_chars(text)))?;
+            write!(self.sink, "{}", style.apply_to(escape_line(text)))?;
         }
         Ok(self.sink.write_all(b"\n")?)
     }
@@ -210,8 +213,7 @@ impl StreamingTable {
         rows: Vec<impl AsRef<[String]>>,
         output: &mut Output<'_>,
     ) -> Result<(), Failure> {
-        let escape =
-            |row: &[String]| Vec::from_iter(row.iter().map(|cell| escape_control_chars(cell)));
+        let escape = |row: &[String]| Vec::from_iter(row.iter().map(|cell| escape_line(cell)));
         let mut lines = Vec::from_iter(self.header.take().as_deref().map(escape));
         lines.extend(rows.into_iter().map(|row| escape(row.as_ref())));
         for cells in &lines {
@@ -242,8 +244,7 @@ pub(crate) fn progress_style(template: &str) -> ProgressStyle {
 /// Returns whether `bytes` is UTF-8 text without control characters that a terminal would
 /// interpret.
 fn is_plain_text(bytes: &[u8]) -> bool {
-    let is_plain = |c: char| !c.is_control() || matches!(c, '\n' | '\r' | '\t');
-    std::str::from_utf8(bytes).is_ok_and(|text| text.chars().all(is_plain))
+    std::str::from_utf8(bytes).is_ok_and(|text| escape_lines(text) == text)
 }
 
 /// Returns `text` without tokens, private keys and the credentials in URLs.
@@ -282,6 +283,8 @@ mod tests {
             (b"\xff", None),
             (b"\x1b[2J", None),
             (b"a\0b", None),
+            (b"a\rb", None),
+            ("a\u{202e}b".as_bytes(), None),
         ] {
             let text = printed(|output| {
                 output.is_terminal = true;
@@ -295,6 +298,20 @@ mod tests {
             output.alert(RED, "A", "b").unwrap();
         });
         assert_eq!(text, "A: b\n\x1b[31mA: \x1b[0mb\n");
+    }
+
+    #[test]
+    fn no_control_character_reaches_a_terminal_or_json() {
+        let stored = "a\x1b\u{9b}\u{202e}";
+        let escaped = r"a\u001b\u009b\u202e";
+        let text = printed(|output| {
+            output.json(&stored).unwrap();
+            output.line(stored).unwrap();
+            output.is_terminal = true;
+            output.line(stored).unwrap();
+            output.bytes(&[stored.as_bytes(), b"\x9b"].concat()).unwrap();
+        });
+        assert_eq!(text, format!("\"{escaped}\"\n{stored}\n{escaped}\n{escaped}\u{fffd}"));
     }
 
     #[test]
@@ -316,7 +333,7 @@ mod tests {
             table.write(vec![row(["4", "k", "x"])], output).unwrap();
         });
         let expected =
-            "A   KEY        VALUE\n1   long\\nkey  x\né2  k\n3   k          a�b\n4   k\n";
+            "A   KEY        VALUE\n1   long\\nkey  x\né2  k\n3   k          a\\u001bb\n4   k\n";
         assert_eq!(text, expected);
     }
 }

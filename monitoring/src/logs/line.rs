@@ -12,6 +12,7 @@
 use std::fmt::Write;
 
 use console::Style;
+use hearthdb_model::terminal::escape_line;
 use serde_json::Value;
 use tracing::Level;
 
@@ -51,8 +52,8 @@ impl Line<'_> {
                 push_json_field(&mut out, name, value);
             }
         }
-        out.push_str("}\n");
-        out
+        // JSON allows some control characters in a string.
+        escape_line(&out) + "}\n"
     }
 
     /// Renders the line as `timestamp LEVEL node target: message name=value …` followed by a
@@ -101,20 +102,14 @@ fn push_json_field(out: &mut String, name: &str, value: &Value) {
 /// characters.
 fn push_text(out: &mut String, value: &Value, quote: bool) {
     let Value::String(text) = value else {
-        let _ = write!(out, "{value}");
+        out.push_str(&escape_line(&value.to_string()));
         return;
     };
     if quote && (text.is_empty() || text.contains([' ', '"', '='])) {
         let _ = write!(out, "{text:?}");
         return;
     }
-    for character in text.chars() {
-        if character.is_control() {
-            let _ = write!(out, "{}", character.escape_default());
-        } else {
-            out.push(character);
-        }
-    }
+    out.push_str(&escape_line(text));
 }
 
 #[cfg(test)]
@@ -130,7 +125,7 @@ mod tests {
             ("", true, "\"\""),
             ("a=b", true, "\"a=b\""),
             ("forged\n2026", false, "forged\\n2026"),
-            ("\u{1b}[2J", true, "\\u{1b}[2J"),
+            ("\u{1b}[2J\u{202e}", true, "\\u001b[2J\\u202e"),
         ];
         for (text, quote, expected) in table {
             let mut out = String::new();

@@ -93,7 +93,9 @@ pub(super) fn print_preview(
 ) -> Result<(), Failure> {
     match output.format {
         Format::Json => {
-            print_change(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?
+            let mut preview = Output::to_writers(Format::Table, stderr, io::sink());
+            preview.is_terminal = true;
+            print_change(planned, &mut preview)?
         }
         Format::Table => print_change(planned, output)?,
     }

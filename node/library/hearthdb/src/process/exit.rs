@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
+use hearthdb_model::terminal::escape_lines;
 use hearthdb_monitoring::logs::{self, LogConfig, LogFormat, LogGuard};
 use rustix::fs::fstat;
 use tracing::Level;
@@ -11,7 +12,7 @@ use crate::process::{restrict_new_files, systemd};
 /// Prints `message` to standard error.
 pub(super) fn print_error(program: &str, message: &str) {
     // If stderr is closed, there is nowhere to report the failure.
-    let _ = writeln!(io::stderr(), "{program}: {message}");
+    let _ = writeln!(io::stderr(), "{program}: {}", escape_lines(message));
 }
 
 /// The log of a node, which stays open until the reason for its exit is known.

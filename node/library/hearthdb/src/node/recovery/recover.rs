@@ -5,6 +5,7 @@ use std::io::{self, BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 
 use anyhow::{Context, bail};
+use hearthdb_model::terminal::escape_lines;
 use hearthdb_raft::{SurvivingNode, SurvivingState};
 
 use crate::node::recovery::report::{
@@ -86,7 +87,7 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
         check_clock(survivor.summary.clock_ms, "pass --trust-clock")?;
     }
     // Only the result goes to stdout. Other output goes to stderr.
-    write!(io::stderr(), "{}", format_surviving_state(&survivor.summary))
+    write!(io::stderr(), "{}", escape_lines(&format_surviving_state(&survivor.summary)))
         .context("standard error")?;
     if !options.yes {
         confirm(&survivor.summary.name)?;
