@@ -14,19 +14,7 @@ pub(crate) fn format_count(count: u64, noun: &str) -> String {
 
 /// Formats a byte count in the largest binary unit that fits: `0 B`, `1.5 KiB`, `40.1 GiB`.
 pub(crate) fn format_size(bytes: u64) -> String {
-    if bytes < 1024 {
-        return format!("{bytes} B");
-    }
-    // Integer tenths, rounded down, so that the result is never "1024.0 KiB".
-    let mut tenths = u128::from(bytes) * 10 / 1024;
-    let mut unit = "KiB";
-    for larger in ["MiB", "GiB", "TiB", "PiB"] {
-        if tenths >= 10_240 {
-            tenths /= 1024;
-            unit = larger;
-        }
-    }
-    format!("{}.{} {unit}", tenths / 10, tenths % 10)
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 /// Formats a TTL in a suitable unit: `29.5 s`, `60 min`, `7 d`. Returns an empty string for `None`.
@@ -81,10 +69,10 @@ mod tests {
             (1023, "1023 B"),
             (1024, "1.0 KiB"),
             (1536, "1.5 KiB"),
-            ((1 << 20) - 1, "1023.9 KiB"),
+            ((1 << 20) - 1, "1.0 MiB"),
             (1 << 20, "1.0 MiB"),
-            (43_056_000_000, "40.0 GiB"),
-            (u64::MAX, "16383.9 PiB"),
+            (43_056_000_000, "40.1 GiB"),
+            (u64::MAX, "16.0 EiB"),
         ] {
             assert_eq!(format_size(bytes), expected, "{bytes}");
         }
