@@ -120,7 +120,7 @@ fn extract_spans(export: ExportTraceServiceRequest) -> Vec<Span> {
         for span in node_spans.scope_spans.into_iter().flat_map(|scope| scope.spans) {
             spans.push(Span {
                 node: node.clone(),
-                trace_id: span.trace_id.iter().map(|byte| format!("{byte:02x}")).collect(),
+                trace_id: hex::encode(&span.trace_id),
                 kind: span.kind(),
                 time_ns: (span.start_time_unix_nano, span.end_time_unix_nano),
                 has_failed: span.status.is_some_and(|status| status.code() == SpanStatus::Error),

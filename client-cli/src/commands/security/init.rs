@@ -14,7 +14,7 @@ use super::authority::{CertificateAuthority, Subject, Validity};
 use super::node::{
     Authorities, Node, NodeAddresses, NodeLocation, Peers, copy_shared_files, write_config,
 };
-use super::secret::{generate_secret, generate_token_file, hex, random_bytes};
+use super::secret::{generate_secret, generate_token_file, random_bytes};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::program::{DEFAULT_PROGRAM, ProgramArgs};
@@ -118,7 +118,7 @@ impl Init {
     /// Generates all files in `dir`.
     fn generate(&self, dir: &Path) -> Result<Vec<NodeAddresses>, Failure> {
         // Distinguishes the CAs of different clusters in browsers and in `security show`.
-        let ca_suffix = hex(&random_bytes::<4>()?);
+        let ca_suffix = hex::encode(random_bytes::<4>()?);
         let validity = Validity::from_now(self.valid_for);
         let ca_validity = Validity::from_now(self.ca_valid_for);
         let (http, ca) =

@@ -25,16 +25,16 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], Failure> {
 
 /// Generates a secret of 32 random bytes, in hexadecimal.
 pub(super) fn generate_secret() -> Result<String, Failure> {
-    Ok(hex(&random_bytes::<32>()?))
+    Ok(hex::encode(random_bytes::<32>()?))
 }
 
 /// Generates a token, and the text of a token file (`security.tokens`) that accepts it and the
 /// client certificates called `name`. With that file, a node can verify the secret but cannot
 /// recover it. `name` must not need escaping in TOML.
 pub(super) fn generate_token_file(name: &str, role: Role) -> Result<(String, String), Failure> {
-    let id = hex(&random_bytes::<8>()?);
+    let id = hex::encode(random_bytes::<8>()?);
     let (salt, secret) = (random_bytes::<16>()?, generate_secret()?);
-    let (salt, hash) = (hex(&salt), hash_secret(&salt, &secret));
+    let (salt, hash) = (hex::encode(salt), hash_secret(&salt, &secret));
     let file = format!(
         r#"{TOKEN_FILE_COMMENT}[[token]]
 id = "{id}"
@@ -55,9 +55,5 @@ revoked = false
 /// Returns the HMAC-SHA256 of a token secret, with `salt` as the key. The secret is random and as
 /// long as the hash, so a slow password hash is unnecessary.
 pub(super) fn hash_secret(salt: &[u8], secret: &str) -> String {
-    hex(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), secret.as_bytes()).as_ref())
-}
-
-pub(super) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, salt), secret.as_bytes()))
 }

@@ -33,10 +33,7 @@ impl Blob {
         let Some(digits) = text.strip_prefix(r"\x") else {
             return BASE64_STANDARD.decode(text).ok().map(Self);
         };
-        let (pairs, []) = digits.as_bytes().as_chunks::<2>() else { return None };
-        let value = |digit: u8| char::from(digit).to_digit(16);
-        let byte = |[high, low]: &[u8; 2]| u8::try_from(16 * value(*high)? + value(*low)?).ok();
-        pairs.iter().map(byte).collect::<Option<_>>().map(Self)
+        hex::decode(digits).ok().map(Self)
     }
 }
 

@@ -68,12 +68,12 @@ impl TokenRecord {
     pub fn new(grant: Grant, token: &Token) -> Self {
         let salt = random_hex(SALT_BYTES);
         let tag = hmac::sign(&hmac_key(&salt), token.secret.as_bytes());
-        Self { grant, salt, hash: encode_hex(tag.as_ref()) }
+        Self { grant, salt, hash: hex::encode(tag) }
     }
 
     /// Returns whether the secret of `token` matches this record.
     pub fn verify(&self, token: &Token) -> bool {
-        let Some(hash) = decode_hex(&self.hash) else {
+        let Ok(hash) = hex::decode(&self.hash) else {
             return false;
         };
         hmac::verify(&hmac_key(&self.salt), token.secret.as_bytes(), &hash).is_ok()
@@ -82,7 +82,7 @@ impl TokenRecord {
 
 fn hmac_key(salt: &str) -> hmac::Key {
     // A malformed salt yields an empty key, under which no secret verifies.
-    hmac::Key::new(hmac::HMAC_SHA256, &decode_hex(salt).unwrap_or_default())
+    hmac::Key::new(hmac::HMAC_SHA256, &hex::decode(salt).unwrap_or_default())
 }
 
 /// A token from the `security.tokens` file.
@@ -233,18 +233,7 @@ fn random_hex(bytes: usize) -> String {
     let mut random = vec![0; bytes];
     // This generator is periodically reseeded from the operating system's.
     rand::rng().fill_bytes(&mut random);
-    encode_hex(&random)
-}
-
-fn encode_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn decode_hex(digits: &str) -> Option<Vec<u8>> {
-    let digits = digits.as_bytes();
-    let pairs =
-        digits.chunks(2).map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok());
-    digits.len().is_multiple_of(2).then(|| pairs.collect())?
+    hex::encode(random)
 }
 
 fn is_hex(text: &str, digits: usize) -> bool {

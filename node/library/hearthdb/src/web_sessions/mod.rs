@@ -243,8 +243,7 @@ fn ttl(record: &Record) -> Duration {
 
 /// Hashes the text of the cookie, so that an operator can find a session with `sha256sum`.
 fn hash(id: &Id) -> String {
-    let hash = digest(&SHA256, id.to_string().as_bytes());
-    String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}")))
+    hex::encode(digest(&SHA256, id.to_string().as_bytes()))
 }
 
 fn ended() -> session_store::Error {
