@@ -128,6 +128,8 @@ class Data(Case):
             self.assertFalse(client.delete(name))
         with self.assertRaises(hearth.Rejected):
             client.delete("")
+        with self.fails(hearth.Rejected, "uri_too_long"):
+            client.put("k" * 70_000, "v")
 
     def test_conditions_and_ttl(self):
         revision = client.put("cas", "a", if_revision=0, ttl=LONG)

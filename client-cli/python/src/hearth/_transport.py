@@ -181,7 +181,12 @@ class Transport:
             if uncertain:
                 # The node refuses the retry if it may have forgotten the first attempt.
                 headers["Idempotency-Key-Age"] = str(math.ceil(now() - started))
-            request = httpx.Request(method, url + path, headers=headers, **options)
+            try:
+                request = httpx.Request(method, url + path, headers=headers, **options)
+            except httpx.InvalidURL as error:
+                # The endpoint is valid and the rest is percent-encoded, so the URL is too long.
+                raise Rejected(f"uri_too_long: {error}. Use a shorter key, name or prefix",
+                               "uri_too_long") from None
             try:
                 with contextlib.ExitStack() as stack:
                     response = stack.enter_context(
