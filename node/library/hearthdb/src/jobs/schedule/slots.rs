@@ -1,5 +1,6 @@
 //! The times at which a schedule is due.
 
+use std::str::FromStr;
 use std::time::Duration;
 
 use croner::Cron;
@@ -63,6 +64,27 @@ impl Schedule {
     }
 }
 
+/// Parses `every 15m`, or a cron expression and its time zone: `30 6 * * MON-FRI Europe/Berlin`.
+///
+/// A [setting](crate::settings) can therefore be a `Schedule`. `--check-config` then validates it,
+/// although it does not run the setup.
+impl FromStr for Schedule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        const EXPECTED: &str = "expected a schedule such as \"every 15m\" or \"30 6 * * * UTC\"";
+        let schedule = match text.trim().strip_prefix("every ") {
+            Some(interval) => Self::every(parse_duration(interval)?),
+            None => {
+                let (expression, time_zone) = text.trim().rsplit_once(' ').ok_or(EXPECTED)?;
+                Self::cron(expression, time_zone)
+            }
+        };
+        schedule.slots.as_ref()?;
+        Ok(schedule)
+    }
+}
+
 /// A valid schedule. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone)]
 pub(super) enum Slots {
@@ -73,12 +95,7 @@ pub(super) enum Slots {
 impl Slots {
     /// Returns the slots of a [`Schedule::definition`].
     pub(super) fn parse(definition: &str) -> Option<Self> {
-        match definition.strip_prefix("every ") {
-            Some(interval) => Schedule::every(parse_duration(interval).ok()?).slots.ok(),
-            None => {
-                definition.rsplit_once(' ').and_then(|(fields, zone)| Self::cron(fields, zone).ok())
-            }
-        }
+        definition.parse::<Schedule>().ok()?.slots.ok()
     }
 
     fn cron(expression: &str, time_zone: &str) -> Result<Self, String> {
@@ -229,6 +246,22 @@ mod tests {
             (Schedule::cron("0 0 30 2 *", "UTC"), "matches no date"),
         ] {
             let error = schedule.slots.unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_setting_is_a_valid_schedule_or_an_error() {
+        for text in ["every 15m", "30 6 * * MON-FRI Europe/Berlin"] {
+            assert_eq!(text.parse::<Schedule>().unwrap().definition, text);
+        }
+        for (text, expected) in [
+            ("61 6 * * * UTC", "is invalid"),
+            ("30 6 * * *", "is unknown"),
+            ("every 30M", "m for minutes"),
+            ("daily", "expected a schedule"),
+        ] {
+            let error = text.parse::<Schedule>().unwrap_err();
             assert!(error.contains(expected), "{error}");
         }
     }
