@@ -3,11 +3,13 @@
 //! No line has a field named `value`. That field is Base64 in the HTTP API, etcd and Consul, but
 //! text in `hearth kv list -o json`, and text can be valid Base64.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use hearthdb_api::text::time::parse_time;
+use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
+use hearthdb_api::text::time::parse_system_time;
 use serde::{Deserialize, Serialize};
 
 use crate::support::import::quote;
@@ -57,11 +59,32 @@ pub(crate) struct Begin {
 }
 
 /// The last line of an export. Without it, the export is incomplete.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct End {
     /// Number of keys in the export.
     pub(crate) keys: u64,
+    /// The declarations of the exported tables, by their prefixes. They are not among the keys, so
+    /// that an import does not replace the declaration that its cluster has.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) tables: BTreeMap<String, TableInfo>,
+}
+
+impl End {
+    /// Returns the prefix of the keys that declare the tables within `prefix`, unless an export of
+    /// `prefix` has the catalog anyway.
+    pub(crate) fn catalog_prefix(prefix: &str) -> Option<String> {
+        let has_catalog = CATALOG_PREFIX.starts_with(prefix) || prefix.starts_with(CATALOG_PREFIX);
+        (!has_catalog).then(|| format!("{CATALOG_PREFIX}{prefix}"))
+    }
+
+    /// Adds a key of the catalog. Any client can write one, so an invalid one declares nothing.
+    pub(crate) fn add_table(&mut self, key: &[u8], value: &[u8]) {
+        let prefix = str::from_utf8(key).ok().and_then(|key| key.strip_prefix(CATALOG_PREFIX));
+        if let (Some(prefix), Ok(table)) = (prefix, serde_json::from_slice(value)) {
+            self.tables.insert(prefix.to_owned(), table);
+        }
+    }
 }
 
 impl Line {
@@ -94,7 +117,7 @@ impl Line {
             _ => return Err("expected exactly one of `text` and `value_base64`".to_owned()),
         };
         let expires_at = self.expires_at.map(|time| {
-            let parsed = parse_time(&time, None).map(SystemTime::from);
+            let parsed = parse_system_time(&time, None);
             parsed.map_err(|reason| format!("`expires_at` is {}: {reason}", quote(&time)))
         });
         Ok(Entry {

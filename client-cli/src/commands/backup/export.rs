@@ -72,6 +72,7 @@ async fn export_keys(
     let (mut keys, mut session_keys, mut binary_key) = (0, 0, None);
     let mut offset_ms = 0;
     let mut unselected_keys = 0;
+    let (mut end, catalog) = (End::default(), End::catalog_prefix(prefix));
     let is_unselected = |key: &[u8]| {
         let mut others = EXPLICIT_PREFIXES.iter().filter(|other| !prefix.starts_with(**other));
         others.any(|other| key.starts_with(other.as_bytes()))
@@ -81,6 +82,11 @@ async fn export_keys(
             Item::Header { revision, clock_offset_ms } => {
                 offset_ms = clock_offset_ms;
                 output.json(&Line { begin_export: Some(Begin { revision }), ..Line::default() })?;
+            }
+            Item::Key { key, value, .. }
+                if catalog.as_ref().is_some_and(|catalog| key.starts_with(catalog.as_bytes())) =>
+            {
+                end.add_table(key, value);
             }
             Item::Key { key, .. } if !key.starts_with(prefix.as_bytes()) => {}
             Item::Key { key, .. } if is_unselected(key) => unselected_keys += 1,
@@ -127,7 +133,7 @@ async fn export_keys(
     if keys == 0 {
         return Err(no_match(&header, &format!("key with the prefix {prefix:?}")));
     }
-    output.json(&Line { end_export: Some(End { keys }), ..Line::default() })?;
+    output.json(&Line { end_export: Some(End { keys, ..end }), ..Line::default() })?;
     Ok((header, format_count(keys, "key")))
 }
 

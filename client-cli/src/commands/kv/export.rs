@@ -3,7 +3,9 @@
 use std::time::SystemTime;
 
 use hearth_client::client::Client;
+use hearth_client::error::Code;
 use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
+use indicatif::ProgressBar;
 
 use super::format::format_key_count;
 use crate::data::export_format::{Begin, End, Entry, Line};
@@ -11,11 +13,13 @@ use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::progress::counter;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "The first line is {\"begin_export\":{\"revision\"}} and the last is \
-        {\"end_export\":{\"keys\"}}. Each other line has \"key\", then \"text\" or, if the value \
+        {\"end_export\":{\"keys\",\"tables\"}}, with the declarations of the tables within the prefix. \
+        Each other line has \"key\", then \"text\" or, if the value \
         is not UTF-8, \"value_base64\", and if they apply \"content_type\", \"expires_at\" and \
         \"session\".\n\n\
         All keys are read at one revision, so the export is a consistent snapshot. It fails with \
@@ -45,7 +49,8 @@ impl Export {
             ..ListOptions::default()
         };
         options.revision = self.past.resolve(&options, client, output).await?;
-        let mut paginator = client.kv_paginate(options);
+        let mut paginator = client.kv_paginate(options.clone());
+        let progress = if output.is_terminal() { ProgressBar::hidden() } else { counter("keys") };
         let (mut revision, mut keys, mut session_keys) = (None, 0, 0);
         while let Some(page) = paginator.next_page().await? {
             let now = SystemTime::now();
@@ -62,8 +67,22 @@ impl Export {
                 session_keys += u64::from(line.session.is_some());
                 output.json(&line)?;
             }
+            progress.set_position(keys);
         }
-        output.json(&Line { end_export: Some(End { keys }), ..Line::default() })?;
+        drop(progress);
+        let mut end = End { keys, ..End::default() };
+        // Nothing has been written at revision 0, which a list cannot ask for.
+        if let (Some(prefix), Some(1..)) = (End::catalog_prefix(&options.prefix), revision) {
+            let catalog = ListOptions { prefix, start: None, end: None, revision, ..options };
+            match add_tables(&mut end, catalog, client).await {
+                Err(error) if error.has_code(Code::Forbidden) => output.note(
+                    "the declarations of tables are left out, because this principal may not read \
+                     hearth/tables/",
+                ),
+                result => result?,
+            }
+        }
+        output.json(&Line { end_export: Some(end), ..Line::default() })?;
         output.flush()?;
         let revision = revision.unwrap_or_default();
         let keys = format_key_count(keys);
@@ -76,6 +95,22 @@ impl Export {
         }
         Ok(())
     }
+}
+
+/// Adds the declarations that `catalog` lists.
+async fn add_tables(
+    end: &mut End,
+    catalog: ListOptions,
+    client: &Client,
+) -> Result<(), hearth_client::Error> {
+    let mut paginator = client.kv_paginate(catalog);
+    while let Some(page) = paginator.next_page().await? {
+        for item in page.items {
+            let key = item.binary_key.as_deref().unwrap_or(item.key.as_bytes());
+            end.add_table(key, item.value.as_deref().unwrap_or_default());
+        }
+    }
+    Ok(())
 }
 
 /// Converts an item that was received at `now`.

@@ -154,7 +154,10 @@ async fn history_and_prefix_deletes_match_transcript() {
         ("kv history k", vec![json(r#"{"revision":9,"oldest_revision":2,"items":[]}"#)]),
         ("kv history k -o json", vec![json(changes), json(earlier)]),
         ("kv list a --at 2020-01-31T14:02:00+01:00", vec![last_page(&[]), last_page(&["a"])]),
-        ("kv export a --at 2020-01-31T14:02:00Z", vec![last_page(&[]), last_page(&["a"])]),
+        (
+            "kv export a --at 2020-01-31T14:02:00Z",
+            vec![last_page(&[]), last_page(&["a"]), last_page(&[])],
+        ),
         (
             "kv get a --at 2020-01-31T14:02:00Z",
             vec![last_page(&[]), rejection(404, "key_not_found")],
