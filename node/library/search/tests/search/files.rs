@@ -75,8 +75,14 @@ async fn only_an_unusable_file_is_rebuilt() {
     let random = &mut seed::rng(3);
     let directory = tempdir().unwrap();
     let machine = Machine::new(directory.path());
-    let damages: [fn(&Path); 4] = [
+    let damages: [fn(&Path); 5] = [
         |_| {},
+        // The file of an earlier release.
+        |file| {
+            let connection = rusqlite::Connection::open(file).unwrap();
+            let sql = "UPDATE meta SET mark = '1' || substr(mark, 2); DROP TABLE postings";
+            connection.execute_batch(sql).unwrap();
+        },
         |file| fs::remove_file(file).unwrap(),
         |file| fs::write(file, &fs::read(file).unwrap()[..5000]).unwrap(),
         |file| replace_bytes(file, b"strasse ", b"strassf "),

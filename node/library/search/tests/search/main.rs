@@ -1,17 +1,20 @@
-//! Tests of text search, on nodes within this process.
+//! Tests of list pages and text search, on nodes within this process.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "tests fail by panicking")]
 
+mod columns;
 mod defaults;
 mod files;
+mod list_matcher;
 mod matcher;
 mod replication;
 mod requests;
+mod text;
 
 use std::time::Duration;
 
 use hearth::testing::Cluster;
-use hearth::{App, Config, Store, Table};
+use hearth::{App, Code, Config, Store, Table};
 use hearthdb_search::Search;
 use hearthdb_testkit::http::Client;
 use serde::de::DeserializeOwned;
@@ -20,24 +23,58 @@ use serde::{Deserialize, Serialize};
 /// Generous enough for a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct Note {
     user: u64,
     title: String,
     #[serde(default)]
     tags: Vec<String>,
+    status: Status,
+    priority: Option<i64>,
+    price: f64,
+    due: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+enum Status {
+    #[default]
+    Open,
+    Done,
+    Late,
 }
 
 const NOTES: Table<Note, u64> = Table::new("notes/");
-const TEXT: Search<Note, u64> = Search::new(NOTES, &["title", "tags"]);
-const USER_TEXT: Search<Note, u64, u64> = Search::new(NOTES, &["title", "tags"]).scoped_by("user");
+const COLUMNS: &[&str] =
+    &["title::lower", "tags[]", "status", "priority", "price::number", "due::time"];
+const TEXT: Search<Note, u64> = Search::new(NOTES, &["title", "tags"]).columns(COLUMNS);
+const USER_TEXT: Search<Note, u64, u64> =
+    Search::new(NOTES, &["title", "tags"]).scoped_by("user").language("english").columns(COLUMNS);
 
 fn note(user: u64, title: &str) -> Note {
-    Note { user, title: title.to_owned(), tags: Vec::new() }
+    Note { user, title: title.to_owned(), ..Note::default() }
+}
+
+async fn put_all(store: &Store, notes: Vec<(u64, Note)>) {
+    for notes in notes.chunks(1000) {
+        let transaction = store.transact(async |tx| -> hearth::Result<()> {
+            notes.iter().for_each(|(id, note)| _ = tx.put(NOTES.key(id), note));
+            Ok(())
+        });
+        transaction.await.unwrap();
+    }
+}
+
+#[track_caller]
+fn assert_fails<T: std::fmt::Debug>(result: hearth::Result<T>, code: Code, text: &str) {
+    let error = result.unwrap_err();
+    assert!(error.code() == code && error.to_string().contains(text), "{error}");
 }
 
 /// Stands for `App::search`.
-fn declare<S: DeserializeOwned + 'static>(app: App, search: Search<Note, u64, S>) -> App {
+fn declare<T: Serialize + DeserializeOwned, S: DeserializeOwned + 'static>(
+    app: App,
+    search: Search<T, u64, S>,
+) -> App {
     hearth::unstable::with_search(app.table(search.table()), search.declaration())
 }
 

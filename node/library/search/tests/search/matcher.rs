@@ -7,6 +7,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
+use crate::list_matcher::{check_lists, with_random_columns};
 use crate::{NOTES, Note, TEXT, USER_TEXT};
 
 /// The spellings of each word. The first is what the others are equal to.
@@ -41,7 +42,8 @@ pub async fn write_rows(store: &Store, random: &mut StdRng, transactions: usize)
             let tags = (0..random.random_range(0..3)).map(|_| random_words(random, 2).join(" "));
             let tags = tags.collect();
             let title = random_words(random, 5).join(", ");
-            let note = Note { user: random.random_range(0..USERS), title, tags };
+            let note = Note { user: random.random_range(0..USERS), title, tags, ..Note::default() };
+            let note = with_random_columns(note, random);
             (NOTES.key(random.random_range(0..ROWS)), note, random.random_range(0..4))
         }));
         let transaction = store.transact(async |tx| -> hearth::Result<()> {
@@ -94,6 +96,7 @@ impl Phrase {
 
 /// Checks that random searches find the rows that they must, and that the stores agree on the pages.
 pub async fn check_searches(stores: &[Store], random: &mut StdRng) {
+    check_lists(stores, random, 25).await;
     let rows = stores[0].list(NOTES).await.unwrap();
     for _ in 0..25 {
         let mut alternatives = Vec::new();

@@ -15,14 +15,9 @@ use rand::seq::IndexedRandom;
 use serde_json::{Value, json};
 
 use crate::{
-    NOTES, Note, TEXT, USER_TEXT, api, app, config, declare, names, note, start, wait_until,
+    NOTES, Note, Status, TEXT, USER_TEXT, api, app, assert_fails, config, declare, names, note,
+    put_all, start, wait_until,
 };
-
-#[track_caller]
-fn assert_fails<T: std::fmt::Debug>(result: Result<T>, code: Code, text: &str) {
-    let error = result.unwrap_err();
-    assert!(error.code() == code && error.to_string().contains(text), "{error}");
-}
 
 #[tokio::test]
 async fn ranks_filters_and_highlights() -> Result<()> {
@@ -59,31 +54,29 @@ async fn no_text_is_a_syntax_error() -> Result<()> {
         let text = String::from_iter((0..count).map(|_| *parts.choose(random).unwrap()));
         store.put(NOTES.key(id % 10), &note(0, &text)).await?;
         for search in [TEXT, USER_TEXT.within(0)] {
-            if let Err(error) = search.find(&store, &text).as_you_type().await {
-                assert!(error.detail().contains("Shorten it"), "{text:?}: {error}");
-            }
+            let result = search.find(&store, &text).as_you_type().await;
+            assert!(result.is_ok(), "{text:?}: {result:?}");
         }
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn a_page_beyond_the_best_matches_is_an_error() -> Result<()> {
-    let cluster = start(1).await;
+async fn a_few_rows_are_found_behind_many_better_matches() -> Result<()> {
+    const PLAIN: Search<Note, u64> = Search::new(NOTES, &["title"]).columns(&["status"]);
+    let app = || declare(App::new("test", "0"), PLAIN);
+    let cluster = Cluster::start_with(1, app, config()).await.unwrap();
     let store = cluster.store(0);
-    for ids in [0..5000, 5000..10_001] {
-        let transaction = store.transact(async |tx| -> Result<()> {
-            ids.clone().for_each(|id| _ = tx.put(NOTES.key(id), &note(id, "a")));
-            Ok(())
-        });
-        transaction.await?;
+    let late = Note { status: Status::Late, ..note(0, "a longer text about a library") };
+    let notes = (0..10_503).map(|id| (id, if id < 3 { late.clone() } else { note(0, "library") }));
+    put_all(&store, notes.collect()).await;
+    let find = || PLAIN.find(&store, "library");
+    let by_closure = find().filter(|note| note.status == Status::Late);
+    for find in [find().equal("status", Status::Late), by_closure, find().offset(10_500)] {
+        assert!(find.await?.iter().map(|hit| hit.name).eq(0..3));
     }
-    let find = || TEXT.find(&store, "a");
-    assert_eq!(find().offset(9980).await?.len(), 20);
-    assert_eq!(find().filter(|note| note.user == 9999).limit(1).await?.len(), 1);
-    for find in [find().offset(9981), find().offset(usize::MAX), find().filter(|_| false)] {
-        assert_fails(find.await, Code::InvalidParameter, "beyond the best 10000 matches");
-    }
+    let (hits, total) = find().offset(usize::MAX).with_total().await?;
+    assert_eq!((hits.len(), total), (0, 10_503));
     Ok(())
 }
 
@@ -104,7 +97,7 @@ async fn unreadable_rows_are_skipped_and_counted() -> Result<()> {
     let hits = USER_TEXT.within(0).find(&store, "a").await?;
     assert!(hits.iter().map(|hit| hit.name).eq([3]));
     assert_fails(names(&store, "a").await, Code::UnexpectedValue, "");
-    wait_until("the rows are counted", async || skipped([1, 2]).await).await;
+    wait_until("the rows are counted", async || skipped([2, 1]).await).await;
     store.delete(NOTES.key(1)).await?;
     store.put(NOTES.key(2), &note(0, "a")).await?;
     wait_until("the rows are corrected", async || skipped([0, 0]).await).await;
