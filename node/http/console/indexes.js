@@ -1,8 +1,8 @@
-// The Indexes view: each index with its state and the progress of its build.
+// The Indexes view: each index with its state and the progress of its build, and the search indexes of each node.
 
 import { getJson } from './api.js';
 import { createTable, el, span } from './dom.js';
-import { escapeInvisible, formatCount, formatName, formatNumber } from './format.js';
+import { escapeInvisible, formatBytes, formatCount, formatName, formatNumber } from './format.js';
 import { poll } from './page.js';
 
 const STATE_CLASSES = { ready: 'good', building: 'warn', failed: 'bad' };
@@ -19,10 +19,33 @@ function indexRow({ name, state, rows, rows_done: done, entries, failure }) {
   return { id: name, cells };
 }
 
+function searchRow(index) {
+  const { name, node, state, error } = index;
+  const cells = [
+    span('name', formatName(name)),
+    node,
+    [span(STATE_CLASSES[state] ?? '', state), error && el('div', {}, escapeInvisible(error))],
+    formatNumber(index.lag_revisions),
+    formatNumber(index.rows),
+    span(index.skipped_rows > 0 ? 'warn' : '', formatNumber(index.skipped_rows)),
+    formatBytes(index.disk_bytes),
+  ];
+  return { id: `${node} ${name}`, cells };
+}
+
 export function indexesView(signal) {
   const table = createTable('Indexes', ['Index', 'State', 'Entries', 'Progress'], 'No indexes.');
   poll(signal, async () => table.show((await getJson('/v1/indexes')).items.map(indexRow)));
   const hint = 'Only a ready index serves queries and enforces uniqueness.';
   const parts = [el('h2', {}, 'Indexes'), el('p', { className: 'muted' }, hint), table.element];
-  return { element: el('div', {}, parts) };
+
+  const headings = ['Search index', 'Node', 'State', 'Lag', 'Rows', 'Skipped', 'Size'];
+  const searches = createTable('Searches', headings, 'No search indexes.');
+  const searchHint =
+    'Each node derives its own. The lag counts revisions. A row is skipped if it is not JSON, or has no scope.';
+  parts.push(el('h2', {}, 'Search indexes'), el('p', { className: 'muted' }, searchHint), searches.element);
+  return {
+    element: el('div', {}, parts),
+    showCluster: ({ search_indexes: indexes = [] }) => searches.show(indexes.map(searchRow)),
+  };
 }

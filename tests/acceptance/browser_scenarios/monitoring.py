@@ -91,6 +91,11 @@ def verdicts(cluster, node, page):
     search = {"name": "notes/:search:body", "node": "n1", "state": "building"}
     fake(page, "/v1/cluster", json.dumps(status | {"search_indexes": [search]}))
     soon(page, f"{but} n1 lacks a search index.", ".verdict.warn")
+    search |= {"state": "failed", "error": "<b>no</b> space"}
+    fake(page, "/v1/cluster", json.dumps(status | {"search_indexes": [search]}))
+    page.click("Indexes")
+    soon(page, "<b>no</b> space", ".searches")
+    page.click("Members")
     for body, code, text in [
         (json.dumps(status | {"removed": "by an operator"}), 200, "its information is stale"),
         ("no backend is up", 503, "no backend is up"),
