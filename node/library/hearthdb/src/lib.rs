@@ -32,7 +32,7 @@
 //! | apply a repeated request only once | [`Once`] |
 //! | run work after a commit, with retries | [`Queue`], [`App::worker`], [`Job`] |
 //! | find rows by their fields, and keep those unique | [`Index`], [`App::index`] |
-//! | search text | `Search`, with the feature `search` |
+//! | filter, sort and search a list page | `Search`, with the feature `search` |
 //! | change a table, and check its rows before a release serves | [`App::table`], [`App::backfill`] |
 //! | add settings, metrics or background tasks | [`App::setup`], [`App::on_shutdown`], [`settings`] |
 //! | keep your own `main` | [`App::start`], [`Config`], [`Node`], [`NodeError`] |
@@ -46,7 +46,7 @@
 //! | `etcd` | the etcd v3 API |
 //! | `otlp` | the export of traces, and `trace_layer` for your own subscriber |
 //! | `s3` | backups in S3 |
-//! | `search` | `Search` and `App::search`, for text search; compiles SQLite |
+//! | `search` | `Search` and `App::search`, for list pages and text search; compiles SQLite |
 //! | `tower-sessions` | `WebSessionStore`, for cookie sessions and `axum-login` |
 //!
 //! # Guarantees

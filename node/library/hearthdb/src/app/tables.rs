@@ -114,12 +114,12 @@ impl App {
         self.table(index.table())
     }
 
-    /// Declares a text [`Search`](crate::Search), which has an example, and its [table](App::table).
+    /// Declares a [`Search`](crate::Search), which has an example, and its [table](App::table).
     ///
     /// Each node keeps its own index in its data directory. A starting node is not ready, and does not run
     /// its setup, until it has reached the cluster and its index is current or has failed.
     ///
-    /// The node does not start if `T` lacks one of the fields, or `S` does not match the scope.
+    /// The node does not start if `T` does not match one of the fields or columns, or `S` does not match the scope.
     #[cfg(feature = "search")]
     pub fn search<T: Serialize + DeserializeOwned, K: Name, S: DeserializeOwned + 'static>(
         self,
