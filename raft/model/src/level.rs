@@ -24,10 +24,14 @@ pub const LEVEL_11: u16 = 11;
 /// Adds transactions with more than 4,096 conditions and operations, and the larger memory quota.
 pub const LEVEL_12: u16 = 12;
 
+/// Adds more and larger indexes, `::lower` for every letter, and larger steps that build or drop several
+/// indexes at once.
+pub const LEVEL_13: u16 = 13;
+
 /// The oldest level at which this build serves. The leader raises an older cluster to it without being
 /// asked, so it must never exceed [`LEVEL_12`]. A log may begin at a lower level, so the state machine
 /// still applies the entries of every level.
 pub const LEVEL_OLDEST: u16 = LEVEL_11;
 
 /// The newest level that this build supports.
-pub const LEVEL_LATEST: u16 = LEVEL_12;
+pub const LEVEL_LATEST: u16 = LEVEL_13;
