@@ -19,15 +19,19 @@ use hearthdb_state::state::contents::State;
 use hearthdb_state::state::memory::deletion_memory_bytes;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use crate::consensus::write_cost;
+
 /// Maximum number of rows and index entries that the ranges of one command delete. Each takes up to 2 µs.
 const ENTRIES_MAX: u64 = 300_000;
 /// The same, together with all that the command itself and the writes ahead of it add. The difference holds
-/// the largest transaction.
+/// the largest transaction on a table with eight indexes. One that adds more may still run alone.
 const APPLIED_ENTRIES_MAX: u64 = 400_000;
 /// The memory that a delete may always take. It holds [`PREFIX_KEYS_MAX`] typical rows.
 const SPARE_BYTES_MIN: u64 = 64 << 20;
 /// A delete that needs more memory is *large*. Only one of those is in progress at a time.
 pub(super) const SMALL_BYTES_MAX: u64 = SPARE_BYTES_MIN / 4;
+/// Maximum number of keys that are measured while the apply loop waits, which takes under a millisecond.
+pub(super) const PEEKED_KEYS_MAX: u64 = 10_000;
 
 /// Held by a large delete from its admission until it has been applied.
 pub(super) type LargeDeleteLock = Arc<Mutex<()>>;
@@ -67,6 +71,10 @@ fn deleted_range(op: &TxnOp) -> Option<&KeyRange> {
     }
 }
 
+pub(super) fn count_keys(state: &State, ranges: &[KeyRange]) -> u64 {
+    ranges.iter().map(|range| state.count_client_keys(range)).sum()
+}
+
 /// Returns the size of deleting the [`ranges`] of `op` from `state`. Fails if that needs
 /// more than `spare_bytes`, or if `op` may delete more than [`ENTRIES_MAX`] rows and index entries.
 pub(super) fn check(
@@ -75,7 +83,7 @@ pub(super) fn check(
     ranges: &[KeyRange],
     spare_bytes: u64,
 ) -> Result<DeleteSize, InvalidCommand> {
-    let keys: u64 = ranges.iter().map(|range| state.count_client_keys(range)).sum();
+    let keys = count_keys(state, ranges);
     let is_large = keys > PREFIX_KEYS_MAX as u64;
     let spare_bytes = spare_bytes.max(SPARE_BYTES_MIN);
     let count_fitting = |entries_max: u64| {
@@ -100,6 +108,7 @@ pub(super) fn check(
     let (fitting, bytes, entries) = if is_large { in_place(count) } else { count() };
     if fitting == keys {
         let spare_entries = APPLIED_ENTRIES_MAX - entries.min(ENTRIES_MAX);
+        let spare_entries = spare_entries.max(write_cost::added_entries(op, &state.indexes));
         return Ok(DeleteSize { bytes, spare_entries });
     }
     let cause = match bytes > spare_bytes {

@@ -266,11 +266,12 @@ impl Proposer {
     /// Like [`Proposer::view`], but fails until a new leader has applied the entries of its predecessors.
     fn view_of_own_term(&self) -> Result<View, ProposeError> {
         let view = self.view()?;
+        if self.has_applied_own_term(&view) { Ok(view) } else { Err(ProposeError::NotLeader(None)) }
+    }
+
+    fn has_applied_own_term(&self, state: &State) -> bool {
         let term = self.raft.server_metrics().borrow_watched().vote.leader_id.term;
-        if view.last_applied.is_none_or(|id| LogIdV1::from(id).term < term) {
-            return Err(ProposeError::NotLeader(None));
-        }
-        Ok(view)
+        state.last_applied.is_some_and(|id| LogIdV1::from(id).term >= term)
     }
 
     /// Rejects a command that some member could not apply, because the entry would halt that member
@@ -349,9 +350,16 @@ impl Proposer {
         let spare_bytes = memory::spare_bytes(memory_bytes_max, used);
         // In this order, a batch that is applied meanwhile counts twice instead of not at all.
         let finished_entries = self.batcher.finished_entries();
-        let view = self.view_of_own_term()?;
-        let DeleteSize { bytes, spare_entries } =
-            bulk_delete::check(&view, op, &ranges, spare_bytes)?;
+        let check = |state: &State| bulk_delete::check(state, op, &ranges, spare_bytes);
+        // A page of a paged delete needs no view. A larger count must not hold up the apply loop.
+        let small = self.state.peek(|state| {
+            let is_small = bulk_delete::count_keys(state, &ranges) <= bulk_delete::PEEKED_KEYS_MAX;
+            (is_small && self.has_applied_own_term(state)).then(|| check(state))
+        });
+        let DeleteSize { bytes, spare_entries } = match small.flatten() {
+            Some(size) => size?,
+            None => check(&*self.view_of_own_term()?)?,
+        };
         let queued_entries_max = Some(finished_entries + spare_entries);
         if bytes <= bulk_delete::SMALL_BYTES_MAX {
             return Ok(queued_entries_max);

@@ -4,6 +4,7 @@ use hearthdb_model::limits::VALUE_BYTES_MAX;
 use hearthdb_state::command::index::IndexStep;
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{Op, TxnOp};
+use hearthdb_state::state::contents::State;
 use hearthdb_state::state::indexes::Indexes;
 
 use crate::consensus::state_machine::StateHandle;
@@ -43,6 +44,9 @@ pub(crate) fn added_entries(op: &Op, indexes: &Indexes) -> u64 {
         Op::Txn(txn) => txn.all_ops().into_iter().map(of_op).sum(),
         Op::Import { puts, .. } => puts.iter().map(|put| of_row(&put.key)).sum(),
         Op::AdvanceIndex { step: IndexStep::Backfill(step), .. } => step.rows.len() as u64,
+        Op::AdvanceIndex { step: IndexStep::SharedBackfill(step), .. } => {
+            (step.rows.len() * step.indexes.len()) as u64
+        }
         _ => 0,
     }
 }
@@ -53,22 +57,25 @@ pub(crate) fn change_bytes(op: &Op, state: &StateHandle) -> usize {
         if range.is_single() {
             CHANGE_BYTES
         } else {
-            let Some(view) = state.view() else { return CHANGE_BYTES };
-            let keys = view.client_keys(range);
-            let keys = keys.take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES);
-            keys.map(|record| record.key().len().max(CHANGE_BYTES)).sum()
+            let sum = |state: &State| {
+                let keys = state.client_keys(range).take(BATCH_CHANGE_BYTES_MAX / CHANGE_BYTES);
+                keys.map(|record| record.key().len().max(CHANGE_BYTES)).sum::<usize>()
+            };
+            state.peek(sum).unwrap_or(CHANGE_BYTES)
         }
     };
     match op {
         Op::DeletePrefix { prefix } => range_bytes(&KeyRange::prefix(prefix)),
         Op::Expire { keys_max } => CHANGE_BYTES * *keys_max as usize,
         Op::EndSession { session, .. } => {
-            CHANGE_BYTES * state.view().map_or(1, |view| view.attached_key_count(*session))
+            CHANGE_BYTES * state.peek(|state| state.attached_key_count(*session)).unwrap_or(1)
         }
         Op::ExpireSession { created_revision } => {
-            let Some(view) = state.view() else { return CHANGE_BYTES };
-            let session = view.session_created_at(*created_revision);
-            CHANGE_BYTES * session.map_or(0, |id| view.attached_key_count(id))
+            let count = |state: &State| {
+                let session = state.session_created_at(*created_revision);
+                session.map_or(0, |id| state.attached_key_count(id))
+            };
+            CHANGE_BYTES * state.peek(count).unwrap_or(1)
         }
         Op::Import { puts, deletes, .. } => CHANGE_BYTES * (puts.len() + deletes.len()),
         Op::Txn(txn) => txn.all_ops().into_iter().fold(0, |bytes, op| {

@@ -93,20 +93,21 @@ impl ReadBarrier {
             tokio::time::sleep(KEEP_FRESH_INTERVAL).await;
             if self.freshness.staleness_max().is_none_or(|age| age >= KEEP_FRESH_INTERVAL) {
                 // After a timeout, a new read index proves more than the old one would.
-                drop(tokio::time::timeout(RECENT_VIEW_AGE_MAX, self.prove_freshness()).await);
+                drop(tokio::time::timeout(RECENT_VIEW_AGE_MAX, self.catch_up()).await);
             }
         }
     }
 
-    /// Takes no view, which would make the next writes copy their paths, and slow background work.
-    async fn prove_freshness(&self) {
+    /// Like [`ReadBarrier::view`], but takes no view, which would make the next writes copy their paths,
+    /// and slow background work.
+    pub(super) async fn catch_up(&self) -> Option<()> {
         let requested_at = BootTime::now();
-        let Some(Ok(index)) = self.read_index.request().await else { return };
-        if self.state.subscribe().wait_for(|applied| *applied >= index).await.is_ok()
-            && self.state.is_confirmed()
-        {
+        let index = self.read_index.request().await?.ok()?;
+        self.state.subscribe().wait_for(|applied| *applied >= index).await.ok()?;
+        if self.state.is_confirmed() {
             self.freshness.record_read_index(requested_at);
         }
+        Some(())
     }
 
     pub(super) fn refresh_in_background(self: &Arc<Self>) {

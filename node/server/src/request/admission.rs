@@ -193,6 +193,12 @@ impl AdmissionGate {
         Ok(self.store.linearizable_view().await?)
     }
 
+    /// Like [`Self::linearizable_view`], but takes no view.
+    pub async fn catch_up(&self, requester: Requester<'_>) -> Result<(), Problem> {
+        let _permit = self.admit(requester, Work::Read).await?;
+        Ok(self.store.catch_up_with_leader().await?)
+    }
+
     fn queue_full_error(&self, principal: Option<&str>, budget: &Budget, limit: Limit) -> Problem {
         let (in_flight, key, waiting) =
             (budget.limit(principal), limit.key(), self.queue.limit(principal));

@@ -293,6 +293,15 @@ impl Caller {
         self.check().map(|_| view)
     }
 
+    /// Calls `read` on a linearizable state, without a view, which would slow the next write. `read` must
+    /// be brief.
+    pub async fn peek_linearizable<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, Problem> {
+        let store = self.store().await?;
+        store.catch_up(self.requester()).await?;
+        self.check()?;
+        Ok(store.peek(read)?)
+    }
+
     /// Returns a local view, at `revision` or later, in which the request is allowed.
     pub async fn view_at_least(&self, revision: u64) -> Result<View, Problem> {
         let store = self.store().await?;

@@ -11,13 +11,17 @@
 //! is applied. Periodic tasks, such as the TTL timer, must not take views, because each view forces
 //! the following updates to copy again.
 //!
+//! Bulk work alternates between reading a page and writing it, and would make every page copy. A view
+//! that so few readers have taken is therefore withdrawn before the next batch. The checks that admit a
+//! write [peek](StateHandle::peek) instead of taking one.
+//!
 //! **No state.** A node can be [without a state](Slot). Every method that reads one then returns `None`,
 //! and the counters keep their last values, except for the memory, the applied index and the feature level.
 
 use std::io;
 use std::mem::DropGuard;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -48,6 +52,10 @@ use crate::consensus::state_machine::slot::{Absent, Slot, StateSummary};
 /// Time after which a task that waits for the state hands its thread's other tasks over.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(20);
 
+/// A view that was taken more often than this since the last batch stays published during the next one.
+/// One client takes up to two between its writes.
+const RARE_VIEWS_MAX: u8 = 2;
+
 /// A shared handle to the live state. Provides the latest view and a way to wait for a newer one.
 #[derive(Clone)]
 pub(crate) struct StateHandle(Arc<Shared>);
@@ -61,6 +69,8 @@ struct Shared {
     /// Whether a reader has taken a view since the last one was published, or is waiting for the
     /// next.
     view_requested: AtomicBool,
+    /// The approximate number of views taken since the last batch, up to one above [`RARE_VIEWS_MAX`].
+    views_taken: AtomicU8,
     /// Log index of the last entry applied.
     applied: AtomicU64,
     /// The applied index as a channel, for tasks that wait on it.
@@ -438,6 +448,23 @@ impl StateHandle {
         self.lock_unchecked().state().map(read)
     }
 
+    /// Calls `read` on the published view if that is current, or else like [`StateHandle::with_state`].
+    /// It makes no later batch publish one.
+    pub(crate) fn peek<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
+        match self.latest_view().filter(|view| view.applied_index() >= self.applied_index()) {
+            Some(view) => Some(read(&view)),
+            None => self.with_state(read),
+        }
+    }
+
+    /// Withdraws the view if few readers have taken it, so that the next batch need not copy the trees.
+    /// The state must be locked.
+    pub(super) fn withdraw_rare_view(&self) {
+        if self.0.views_taken.swap(0, Ordering::Relaxed) <= RARE_VIEWS_MAX {
+            self.0.view.store(None);
+        }
+    }
+
     /// Returns the records whose stored values may decide `command`, as of the last applied entry.
     pub(crate) fn deciding_values(&self, command: &DecodedCommand) -> Vec<PinnedRecord> {
         match &command.deciding_ranges()[..] {
@@ -492,6 +519,9 @@ impl StateHandle {
     /// Returns a view that includes every entry whose reply was sent before the call.
     pub(crate) fn view(&self) -> Option<View> {
         self.0.activity.record();
+        if let taken @ ..=RARE_VIEWS_MAX = self.0.views_taken.load(Ordering::Relaxed) {
+            self.0.views_taken.store(taken + 1, Ordering::Relaxed);
+        }
         self.request_view();
         if let Some(view) = self.latest_view()
             && view.applied_index() >= self.applied_index()

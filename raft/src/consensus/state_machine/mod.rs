@@ -130,6 +130,7 @@ impl StateMachine {
                     return Ok(ValueLog::default());
                 }
             };
+            self.handle.withdraw_rare_view();
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
             let (count, mut entries) = (batch.len(), batch.drain(..));
             while state.history.log.end() < end_max

@@ -42,6 +42,19 @@ fn publishes_views_only_for_readers() {
     assert_eq!(handle.view().unwrap().applied_index(), 4);
 }
 
+#[test]
+fn only_frequent_readers_make_a_batch_copy_the_trees() {
+    let handle = StateHandle::new(Arc::new(State::default()));
+    apply_put(&handle, 1);
+    assert_eq!(handle.peek(State::applied_index), Some(1));
+    assert!(!batch_publishes_view(&handle, 2));
+    for (readers, is_kept) in [(1, false), (3, true), (2, false)] {
+        (0..readers).for_each(|_| drop(handle.view()));
+        handle.withdraw_rare_view();
+        assert_eq!(handle.latest_view().is_some(), is_kept, "{readers} readers");
+    }
+}
+
 /// The read index is the leader's applied index, and any client that has seen a view may request
 /// it. The index must therefore never lag a view that was handed out, and a view must never lag the
 /// index.

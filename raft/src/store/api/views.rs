@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearthdb_monitoring::traces;
-use hearthdb_state::state::contents::View;
+use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::Phase;
 use tokio::time::Instant;
 
@@ -56,7 +56,7 @@ impl RaftStore {
     /// Returns whether the index `name` is ready on this node. Unlike a view, this does not make the
     /// next writes copy their paths through the trees.
     pub fn is_index_ready(&self, name: &str) -> bool {
-        self.state.indexes().get(name).is_some_and(|index| index.phase == Phase::Ready)
+        self.state.indexes().serving(name).is_some_and(|index| index.phase == Phase::Ready)
     }
 
     /// Rejects reads if the node is quarantined.
@@ -102,6 +102,31 @@ impl RaftStore {
     /// [`ReadError::NoLeader`] after the request timeout; [`ReadError::Removed`];
     /// [`ReadError::Quarantined`]; [`ReadError::NoState`].
     pub async fn linearizable_view(&self) -> Result<View, ReadError> {
+        self.linearize(|| self.read_barrier.view()).await
+    }
+
+    /// Waits until [`RaftStore::peek`] sees every write that was acknowledged before this call began.
+    ///
+    /// # Errors
+    /// See [`RaftStore::linearizable_view`].
+    pub async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
+        self.linearize(|| self.read_barrier.catch_up()).await
+    }
+
+    /// Calls `read` on this node's latest state, even if the node is quarantined. Unlike a view, this does
+    /// not make the next writes copy their paths through the trees. They may wait, so `read` must be brief.
+    ///
+    /// # Errors
+    /// [`ReadError::NoState`].
+    pub fn peek<T>(&self, read: impl FnOnce(&State) -> T) -> Result<T, ReadError> {
+        self.state.peek(read).ok_or(ReadError::NoState)
+    }
+
+    /// Repeats `attempt`, which needs a read index, until the request timeout.
+    async fn linearize<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, ReadError>
+    where
+        F: Future<Output = Option<T>>,
+    {
         self.check_not_quarantined()?;
         if !self.state.has_state() {
             return Err(ReadError::NoState);
@@ -115,11 +140,8 @@ impl RaftStore {
             None => ReadError::NoLeader { waited: started.elapsed() },
         };
         loop {
-            match tokio::time::timeout_at(deadline, self.read_barrier.view())
-                .await
-                .map_err(|_| no_leader())?
-            {
-                Some(view) => return Ok(view),
+            match tokio::time::timeout_at(deadline, attempt()).await.map_err(|_| no_leader())? {
+                Some(result) => return Ok(result),
                 None if !self.state.has_state() => return Err(ReadError::NoState),
                 None if self.membership.removal_reason().is_some() => return Err(no_leader()),
                 None => {

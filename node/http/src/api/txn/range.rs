@@ -6,11 +6,15 @@ use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::command::op::{Condition, Predicate, Txn, TxnOp};
+use hearthdb_state::state::contents::State;
 use serde::Deserialize;
 
 use crate::extract::body::{JsonInteger, invalid_body};
 use crate::extract::range::{parse_range, position_range};
 use crate::extract::write::WriteOptions;
+
+/// Maximum number of ranges that are counted while the apply loop waits.
+const PEEKED_RANGES_MAX: usize = 100;
 
 /// Requires a range to have the same keys, with the same revisions, as when it was listed. At least
 /// one of `index`, `prefix`, `start` and `end` must be set.
@@ -39,7 +43,7 @@ impl UnchangedRange {
         let (revision, count) = (self.revision.0, self.count.0);
         if let Some(index) = self.index {
             let invalid = |reason| invalid_body(format!("{location}: {reason}"));
-            index.parse::<IndexDefinition>().map_err(invalid)?;
+            IndexDefinition::from_internal_name(&index).map_err(invalid)?;
             let KeyRange { start, end } =
                 position_range(self.prefix.as_deref(), self.start.as_deref(), self.end.as_deref());
             let predicate = Predicate::IndexUnchanged { index, end, revision, count };
@@ -76,18 +80,24 @@ pub(super) async fn deleted_keys(
     if ranges.is_empty() {
         return Ok(0);
     }
-    let view = caller.linearizable_view().await?;
-    let key = options.idempotency_key.as_ref();
-    if key.is_some_and(|key| view.has_cached_reply(caller.principal_name(), key)) {
-        return Ok(0);
-    }
     ranges.sort_by_key(|range| &range.start);
-    let (mut keys, mut uncounted) = (0, KeyRange::all());
-    for range in ranges {
-        keys += view.count_client_keys(&range.intersect(&uncounted));
-        let Some(end) = range.end.clone() else { break };
-        uncounted.start = uncounted.start.max(end);
-    }
+    let count = |state: &State| {
+        let key = options.idempotency_key.as_ref();
+        if key.is_some_and(|key| state.has_cached_reply(caller.principal_name(), key)) {
+            return 0;
+        }
+        let (mut keys, mut uncounted) = (0, KeyRange::all());
+        for range in &ranges {
+            keys += state.count_client_keys(&range.intersect(&uncounted));
+            let Some(end) = range.end.clone() else { break };
+            uncounted.start = uncounted.start.max(end);
+        }
+        keys
+    };
+    let keys = match ranges.len() {
+        ..=PEEKED_RANGES_MAX => caller.peek_linearizable(count).await?,
+        _ => count(&*caller.linearizable_view().await?),
+    };
     if keys > TRANSACTION_DELETED_KEYS_MAX {
         let detail = format!(
             "delete_range: {keys} keys; the limit is {TRANSACTION_DELETED_KEYS_MAX}. Delete them in \
