@@ -13,7 +13,7 @@ pub(crate) fn compare_with_rebuild(
 ) -> Result<usize, String> {
     let (everything, mut entries) = (RangeRequest::new(KeyRange::all()), 0);
     for index in state.indexes.iter().map(|index| &index.definition) {
-        let Some(page) = state.index_range(index.name(), &everything) else { continue };
+        let Some(page) = state.index_range(index.internal_name(), &everything) else { continue };
         let mut rows = Vec::new();
         let records = state.scan_prefix(index.prefix()).map(|it| (Key::from(it.key()), it));
         for (key, record) in records.filter(|it| it.0.as_binary().is_none()) {

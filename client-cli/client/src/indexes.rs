@@ -1,15 +1,17 @@
 //! Index management: `/v1/indexes`. To query an index, use the typed [`store`](crate::store).
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hearthdb_api::indexes::IndexList;
-pub use hearthdb_api::indexes::{IndexInfo, IndexState};
+pub use hearthdb_api::indexes::{IndexInfo, IndexReplacement, IndexState};
 use hearthdb_api::kv::KeyPage;
 use hyper::Method;
 use serde::Serialize;
 
 use crate::client::{Call, Client};
-use crate::error::Error;
+use crate::error::{Code, Error};
 use crate::list::{ListOptions, Page};
 use crate::path::resource_path;
 use crate::retry::RequestKind;
@@ -20,6 +22,17 @@ const INDEXES: &str = "/v1/indexes";
 #[derive(Serialize)]
 struct IndexQuery<'a> {
     r#if: &'a [Condition],
+}
+
+/// The names of the indexes that are known to lower every letter. Only the restore of an older backup
+/// undoes that, so the client asks again only after a query has failed.
+#[derive(Default)]
+pub(crate) struct UnicodeIndexes(Mutex<BTreeSet<String>>);
+
+impl UnicodeIndexes {
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl Client {
@@ -55,6 +68,18 @@ impl Client {
         Ok(self.query_index(index, &list, &[]).await?.items.pop().map(|item| item.key))
     }
 
+    /// Returns whether `::lower` lowers every letter in the index with this name.
+    pub(crate) async fn lowers_every_letter(&self, index: &str) -> Result<bool, Error> {
+        if self.unicode_indexes.lock().contains(index) {
+            return Ok(true);
+        }
+        let indexes = self.indexes().await?.into_iter().filter(|it| it.internal_name.is_some());
+        let names = BTreeSet::from_iter(indexes.map(|index| index.name));
+        let is_listed = names.contains(index);
+        *self.unicode_indexes.lock() = names;
+        Ok(is_listed)
+    }
+
     /// Returns a page of positions, or fails with `precondition_failed` unless `conditions` hold at
     /// its revision.
     pub(crate) async fn query_index(
@@ -65,7 +90,12 @@ impl Client {
     ) -> Result<Page, Error> {
         let call = Call::get(RequestKind::Read, list.path(&index_path(index)?));
         let call = Call { method: Method::POST, ..call }.json(&IndexQuery { r#if: conditions })?;
-        let page: KeyPage<'_> = self.call(call).await?.json()?;
+        let forget_rules = |error: &Error| {
+            if matches!(error, Error::Api(problem) if problem.has_code(Code::IndexUnavailable)) {
+                self.unicode_indexes.lock().clear();
+            }
+        };
+        let page: KeyPage<'_> = self.call(call).await.inspect_err(forget_rules)?.json()?;
         Ok(page.into())
     }
 }

@@ -56,7 +56,8 @@ pub struct ClusterStatus {
     /// The newest backup that a reachable member knows of.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
-    /// The indexes that are not ready, of the tables that the principal may read. Absent if empty.
+    /// The indexes that are not ready or are being replaced, of the tables that the principal may read.
+    /// Absent if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unready_indexes: Vec<IndexInfo>,
     /// The backfills and the unfinished row checks of the reachable members, for the tables that the

@@ -1,5 +1,6 @@
 //! `/v1/indexes`: the indexes of a cluster, and their progress.
 
+use hearthdb_model::index::IndexDefinition;
 use serde::{Deserialize, Serialize};
 
 use crate::open_enum::open_enum;
@@ -27,6 +28,33 @@ pub struct IndexInfo {
     /// Number of rows in the index. A row without the first field has no entry.
     pub entries: u64,
     /// The reason why the build failed, and the remedy. Present only in the state `failed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<String>,
+    /// The name by which to query positions whose `::lower` fields have every letter lowered. Absent if the
+    /// index has no `::lower`, or if that lowers only A to Z.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub internal_name: Option<String>,
+    /// Present while an index whose `::lower` lowers only A to Z is being replaced. It serves until then.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replacement: Option<IndexReplacement>,
+}
+
+impl IndexInfo {
+    /// Returns the definition, with the rule of `::lower` that this index has. It is `None` for a cast that
+    /// only a newer release knows.
+    #[doc(hidden)]
+    pub fn definition(&self) -> Option<IndexDefinition> {
+        IndexDefinition::from_internal_name(self.internal_name.as_ref().unwrap_or(&self.name)).ok()
+    }
+}
+
+/// The build of an index whose `::lower` lowers every letter, in place of one from before feature level 13.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+pub struct IndexReplacement {
+    /// Number of the table's keys that the build has passed.
+    pub rows_done: u64,
+    /// The reason why the build has stopped, such as rows that differ only in case, and the remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }

@@ -55,7 +55,7 @@ export function renderWarnings(cluster) {
   const guide = ['How to back up', link('runbook', { page: 'back-up-and-restore' })];
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
   const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
-  const builds = indexes.filter(index => index.state === 'failed').length;
+  const builds = indexes.filter(index => index.state === 'failed' || index.replacement?.failure).length;
   const searches = listUnreadySearches(cluster);
   return [
     ...renderIdleQueues(cluster),

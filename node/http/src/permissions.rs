@@ -73,7 +73,7 @@ impl Permission {
             KeySource::Key => ("key", KeyRange::single(&*path::key(uri)?)),
             KeySource::Name => ("name", KeyRange::single(&*path::name(uri)?)),
             KeySource::Lock => ("name", KeyRange::single(&*path::lock(uri)?)),
-            KeySource::Index => ("index", KeyRange::prefix(path::index(uri)?.prefix())),
+            KeySource::Index => ("index", KeyRange::prefix(path::queried_index(uri)?.prefix())),
             KeySource::Table => ("table", KeyRange::prefix(&*path::table(uri)?)),
             KeySource::Prefix => {
                 ("prefix", KeyRange::prefix(&*first_value(uri, "prefix")?.unwrap_or_default()))

@@ -21,7 +21,7 @@ use crate::simulation::world::World;
 use crate::store::RaftStore;
 use crate::testing::fixtures::{acquire, txn, txn_add, txn_of, txn_put, value_of};
 
-const INDEXES: [&str; 2] = ["rows/:unique:a", "rows/:by:b,a"];
+const INDEXES: [&str; 3] = ["rows/:unique:a", "rows/:by:b,a", "rows/:by:c::lower"];
 
 /// Runs one client of each kind until the workload ends.
 pub(super) async fn run(node: &str, pause_ms_max: u64, store: &RaftStore, world: &World) {
@@ -54,7 +54,8 @@ fn random_row_op() -> TxnOp {
     if with_probability(15) {
         return TxnOp::Delete { key };
     }
-    let content_type = format!(r#"{{"a":{},"b":{}}}"#, random_below(40), random_below(3));
+    let (a, b, c) = (random_below(40), random_below(3), choose(&["é", "É", "z"]));
+    let content_type = format!(r#"{{"a":{a},"b":{b},"c":"{c}"}}"#);
     let value = format!("{content_type:0$}", choose(&[0, 0, 600])).into();
     let ttl_ms = NonZeroU64::new(choose(&[0, 0, 2000]));
     TxnOp::Put { key, value, content_type, ttl_ms, session: None }

@@ -26,6 +26,7 @@ use crate::endpoint_set::EndpointSet;
 use crate::error::{EndpointFailure, Error, Outcome, Problem};
 use crate::fence::Fence;
 use crate::idempotency::{IdempotencyKey, WriteResult};
+use crate::indexes::UnicodeIndexes;
 use crate::liveness::{ProbedBody, SILENT};
 use crate::options::Options;
 use crate::retry::queues::RetryQueues;
@@ -62,6 +63,7 @@ pub struct Client {
     pub(crate) fences: Vec<Fence>,
     pub(crate) retry_queues: Arc<RetryQueues>,
     pub(crate) catalog: Arc<CatalogCache>,
+    pub(crate) unicode_indexes: Arc<UnicodeIndexes>,
 }
 
 impl fmt::Debug for Client {
@@ -139,6 +141,7 @@ impl Client {
             fences: Vec::new(),
             retry_queues: Arc::default(),
             catalog: Arc::default(),
+            unicode_indexes: Arc::default(),
         })
     }
 

@@ -61,6 +61,11 @@ impl Attempt for RemoteAttempt {
         Box::pin(run_read(Arc::clone(&self.snapshot).list(request)))
     }
 
+    fn lowers_every_letter<'a>(&'a self, index: &'a str) -> BoxFuture<'a, Result<bool>> {
+        let (store, index) = (Arc::clone(&self.store), index.to_owned());
+        Box::pin(run_read(async move { Ok(store.0.lowers_every_letter(&index).await?) }))
+    }
+
     fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>> {
         Box::pin(self.store.load_catalog())
     }

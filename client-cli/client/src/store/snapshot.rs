@@ -142,10 +142,11 @@ impl Snapshot {
         request: &PageRequest,
         revision: u64,
     ) -> Result<Page> {
-        let index: IndexDefinition =
-            index.parse().map_err(|it: String| Error::new(Code::InvalidName, it))?;
+        let index = IndexDefinition::from_internal_name(index)
+            .map_err(|it| Error::new(Code::InvalidName, it))?;
         let prefix = index.prefix().to_owned();
-        let table = KeyRange { index: None, start: prefix.clone(), prefix, end: None };
+        let table =
+            KeyRange { index: None, start: prefix.clone(), prefix, end: None, unicode: None };
         let rows = self.page_at(count_of(table.clone(), request), Some(revision)).await?.count;
         let page = self.store.page(request.clone(), &[is_unchanged(table, revision, rows)]).await?;
         Ok(Page { revision, ..page })

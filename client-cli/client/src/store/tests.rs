@@ -27,7 +27,7 @@ fn combines_a_prefix_with_bounds_only_if_its_successor_is_not_text() {
         ("", "", None, [Some(""), Some(""), None]),
     ] {
         let (prefix, start, end) = (prefix.into(), start.into(), end.map(Into::into));
-        let range = to_range(KeyRange { index: None, prefix, start, end });
+        let range = to_range(KeyRange { index: None, prefix, start, end, unicode: None });
         assert_eq!([&range.prefix, &range.start, &range.end].map(Option::as_deref), expected);
     }
 }
@@ -70,7 +70,7 @@ async fn a_queue_outlasts_stuck_and_cancelled_transactions() {
 fn index_query() -> PageRequest {
     let index = Some("t/:by:a".into());
     PageRequest {
-        range: KeyRange { index, prefix: "s".into(), start: "s".into(), end: None },
+        range: KeyRange { index, prefix: "s".into(), start: "s".into(), end: None, unicode: None },
         after: None,
         offset: 0,
         revision: None,

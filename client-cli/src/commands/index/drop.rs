@@ -1,7 +1,9 @@
 //! `hearth index drop`
 
 use hearth_client::client::Client;
+use hearth_client::indexes::IndexState;
 
+use super::wait::wait_while;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -30,6 +32,9 @@ impl DropIndex {
             ))?;
         }
         client.drop_index(&name).await?;
+        if output.is_terminal() {
+            wait_while(client, &name, IndexState::Dropping).await?;
+        }
         output.note(&format!("index {name} dropped. {REBUILD_NOTE}"));
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! `hearth index list`
 
 use hearth_client::client::Client;
-use hearth_client::indexes::{IndexInfo, IndexState};
+use hearth_client::indexes::{IndexInfo, IndexReplacement, IndexState};
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -27,8 +27,9 @@ impl List {
         }
         let header = ["NAME", "STATE", "PROGRESS", "ENTRIES", "ROWS"];
         output.table(header, indexes.iter().map(row).collect())?;
-        let mut failed = indexes.iter().filter(|index| index.failure.is_some());
-        failed.try_for_each(|index| output.line(&describe(index)))
+        let mut notable =
+            indexes.iter().filter(|it| it.failure.is_some() || it.replacement.is_some());
+        notable.try_for_each(|index| output.line(&describe(index)))
     }
 }
 
@@ -40,19 +41,32 @@ fn row(index: &IndexInfo) -> [String; 5] {
 fn progress(index: &IndexInfo) -> String {
     match index.state {
         IndexState::Ready => "100%".to_owned(),
-        IndexState::Building => {
-            format!("{}%", index.rows_done.saturating_mul(100) / index.rows.max(1))
-        }
+        IndexState::Building => percent(index.rows_done, index),
         _ => "-".to_owned(),
     }
 }
 
+fn percent(rows_done: u64, index: &IndexInfo) -> String {
+    format!("{}%", rows_done.saturating_mul(100) / index.rows.max(1))
+}
+
 /// Formats a line such as `index users/:unique:email is building (40%)`.
 pub(crate) fn describe(index: &IndexInfo) -> String {
-    let state = match (&index.failure, index.state) {
-        (Some(failure), _) => format!("has failed: {failure}"),
-        (None, IndexState::Building) => format!("is building ({})", progress(index)),
-        (None, state) => format!("is {state}"),
+    let state = match (&index.failure, &index.replacement, index.state) {
+        (Some(failure), ..) => format!("has failed: {failure}"),
+        (_, Some(IndexReplacement { failure: Some(failure), .. }), _) => {
+            format!(
+                "still ignores only the case of A to Z, because its replacement has failed: {failure}"
+            )
+        }
+        (_, Some(IndexReplacement { rows_done, .. }), _) => {
+            format!(
+                "is being replaced, to ignore the case of every letter ({})",
+                percent(*rows_done, index)
+            )
+        }
+        (.., IndexState::Building) => format!("is building ({})", progress(index)),
+        (.., state) => format!("is {state}"),
     };
     escape_control_chars(&format!("index {} {state}", index.name))
 }

@@ -37,6 +37,13 @@ pub(crate) fn index(uri: &Uri) -> Result<IndexDefinition, Problem> {
     name.parse().map_err(|reason: String| Problem::new(Code::InvalidName, reason))
 }
 
+/// Like [`index`], for a query. Its internal name tells how the client has encoded the positions.
+pub(crate) fn queried_index(uri: &Uri) -> Result<IndexDefinition, Problem> {
+    let name = decode("index", Code::InvalidName, skip_segments(uri, 2))?;
+    IndexDefinition::from_internal_name(&name)
+        .map_err(|reason| Problem::new(Code::InvalidName, reason))
+}
+
 /// Returns the prefix in `/v1/tables/{*table}`.
 pub(crate) fn table(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
     let prefix = decode("table", Code::InvalidName, skip_segments(uri, 2))?;

@@ -22,7 +22,7 @@ pub use crate::error::UnloggedError;
 pub use crate::guard::StreamGuard;
 pub use crate::index::declaration::Declaration;
 pub use crate::index::violations::Violations;
-pub use crate::range::KeyRange;
+pub use crate::range::{KeyRange, UnicodeRange};
 pub use crate::sequenced_key::SequencedKey;
 pub use crate::transaction::shared_query::SharedQueries;
 use crate::{Code, Entry, Error, Event, Result};
@@ -269,6 +269,8 @@ pub trait Attempt: Send + Sync {
     fn skips_insert_reads(&self) -> bool {
         false
     }
+    /// Returns whether `::lower` lowers every letter in the index that serves this name, and not only A to Z.
+    fn lowers_every_letter<'a>(&'a self, index: &'a str) -> BoxFuture<'a, Result<bool>>;
     /// Reads one page of a range. The request has no revision, and is not local.
     fn list(&self, request: PageRequest) -> BoxFuture<'_, Result<Page>>;
     /// See [`Backend::list_memory`].

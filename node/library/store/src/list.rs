@@ -120,9 +120,9 @@ impl Source for Store {
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
         if request.range.index.is_some() {
-            return Box::pin(
-                self.read_snapshot(async move |tx| tx.count_range(request.range).await),
-            );
+            return Box::pin(self.read_snapshot(async move |tx| {
+                tx.count_range(tx.resolve(request).await?.range).await
+            }));
         }
         Box::pin(async move { Ok(self.backend()?.list(request).await?.count) })
     }

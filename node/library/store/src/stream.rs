@@ -53,7 +53,7 @@ fn index_entries(
 ) -> impl Stream<Item = Result<Entry<Bytes>>> {
     let entries = async move {
         let request = PageRequest { limit: page_limit(limit), ..request };
-        let (attempt, first) = first_page(store, &request).await?;
+        let (attempt, request, first) = first_page(store, request).await?;
         let rest = PageRequest { after: next_position(&first, limit), offset: 0, ..request };
         let remaining = limit.saturating_sub(first.entries.len());
         let receiver =
@@ -71,13 +71,21 @@ fn index_entries(
     entries.map(move |entry: Result<_>| to_row(&index, entry?)).take(limit)
 }
 
-async fn first_page(store: Store, request: &PageRequest) -> Result<(Box<dyn Attempt>, Page)> {
+/// Also returns `request` by the rule of `::lower` that the index has.
+async fn first_page(
+    store: Store,
+    mut ascii: PageRequest,
+) -> Result<(Box<dyn Attempt>, PageRequest, Page)> {
+    let unicode = ascii.take_unicode();
     loop {
         let progress = Progress { is_read_only: true, ..Progress::start() };
         let attempt = Arc::clone(store.backend()?).begin(progress).await?;
+        let is_unicode =
+            unicode.is_some() && attempt.lowers_every_letter(ascii.range.subject()).await?;
+        let request = unicode.as_ref().filter(|_| is_unicode).unwrap_or(&ascii);
         let page = attempt.list(request.clone()).await;
         if !attempt.is_speculative() {
-            return Ok((attempt, page?));
+            return Ok((attempt, request.clone(), page?));
         }
         // The node is starting, and this waits for its indexes.
         attempt.commit(Commit::default()).await?;

@@ -14,7 +14,8 @@ use crate::range::text_after_prefix;
 use crate::value::canonical;
 use crate::{Code, Error, Result};
 
-/// The beginning of a term: the parts for the leading fields of an index.
+/// The beginning of a term: the parts for the leading fields of an index. It lowers only A to Z, and
+/// [`KeyRange`] converts it for an index that lowers every letter.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Term {
     pub(crate) text: String,
@@ -30,7 +31,10 @@ impl Term {
             return Err(invalid("a row whose first indexed field is None is not in the index"));
         }
         let (field, fields_left) = self.fields_left.split_first().ok_or_else(wrong_length)?;
-        Field::new(field).append_part(&mut self.text, json.as_bytes()).map_err(invalid)?;
+        Field::new(field)
+            .with_ascii_lower()
+            .append_part(&mut self.text, json.as_bytes())
+            .map_err(invalid)?;
         Ok(Self { text: validate("index query", self.text.into())?, fields_left })
     }
 
@@ -51,7 +55,9 @@ impl Term {
         let mut prefix = self.text.clone();
         match field.cast {
             None => append_text_prefix(&mut prefix, text),
-            Some(Cast::Lower) => append_text_prefix(&mut prefix, &text.to_ascii_lowercase()),
+            Some(Cast::Lower | Cast::AsciiLower) => {
+                append_text_prefix(&mut prefix, &text.to_ascii_lowercase())
+            }
             Some(cast @ (Cast::Time | Cast::Number)) => {
                 return Err(invalid(format!("a field with {cast} has no starts_with. Use range")));
             }

@@ -116,6 +116,6 @@ impl DeclaredIndexes {
 }
 
 /// Returns whether `index` serves queries and refuses duplicates.
-pub fn is_ready(view: &State, index: &IndexDefinition) -> bool {
+fn is_ready(view: &State, index: &IndexDefinition) -> bool {
     view.index_status(index.name()).is_some_and(|it| matches!(it.state, IndexState::Ready))
 }

@@ -250,7 +250,7 @@ impl LocalAttempt {
     ) -> Result<RangePage, Problem> {
         self.authorize_read(&KeyRange::prefix(index.prefix())).await?;
         self.caller.node.hosted.table_scans.check_defaults(index.name())?;
-        let Some(page) = self.view.index_range(index.name(), request) else {
+        let Some(page) = self.view.index_range(index.internal_name(), request) else {
             if !self.store.is_backfill && setup::needs_indexes(&self.caller.node, &self.view) {
                 self.awaits_indexes.store(true, Ordering::Relaxed);
             }

@@ -149,6 +149,11 @@ impl Attempt for LocalAttempt {
         Box::pin(async move { Ok(self.get_many(keys).await?) })
     }
 
+    fn lowers_every_letter<'a>(&'a self, index: &'a str) -> BoxFuture<'a, Result<bool>> {
+        let index = self.view.indexes.serving(index);
+        Box::pin(std::future::ready(Ok(index.is_some_and(|it| it.definition.has_unicode_lower()))))
+    }
+
     fn is_cluster_idle(&self) -> bool {
         self.caller.node.store.get().is_some_and(|store| store.is_idle())
     }

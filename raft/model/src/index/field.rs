@@ -25,6 +25,15 @@ impl<'a> Field<'a> {
         with_cast.unwrap_or(Self { path: text, cast: None })
     }
 
+    /// Returns this field as it is in an index that was created below feature level 13.
+    #[must_use]
+    pub fn with_ascii_lower(self) -> Self {
+        match self.cast {
+            Some(Cast::Lower) => Self { cast: Some(Cast::AsciiLower), ..self },
+            _ => self,
+        }
+    }
+
     /// Returns the names in the path.
     pub fn names(self) -> Split<'a, char> {
         self.path.split('.')

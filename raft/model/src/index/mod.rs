@@ -11,12 +11,16 @@ mod cast;
 mod definition;
 mod field;
 mod json;
+mod limits;
+mod lowercase;
 mod term;
 #[cfg(test)]
 mod tests;
 
 pub use cast::Cast;
 pub use cast::time::Timestamp;
-pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX};
+pub use definition::{FIELDS_MAX, IndexDefinition, NAME_BYTES_MAX, UNICODE_SUFFIX};
 pub use field::Field;
-pub use term::{PartType, TERM_BYTES_MAX, TermError, append_text_prefix, has_null};
+pub use limits::IndexLimits;
+pub use lowercase::to_lowercase;
+pub use term::{PartType, TermError, append_text_prefix, has_null};

@@ -17,8 +17,6 @@ use std::{fmt, iter};
 use crate::index::cast::Cast;
 use crate::index::json::string;
 
-/// Maximum length of a term. It bounds the memory that an index needs for a row.
-pub const TERM_BYTES_MAX: usize = 512;
 /// The number of digits of `u128::MAX`.
 const DIGITS_MAX: u8 = 39;
 
@@ -51,10 +49,12 @@ pub enum TermError {
     UnsupportedType,
     /// A field is not of the type of its cast.
     InvalidCast(Cast),
-    /// The term exceeds [`TERM_BYTES_MAX`].
+    /// The term is too long.
     TooLong {
         /// The length of the term.
         bytes: usize,
+        /// The limit.
+        bytes_max: usize,
     },
 }
 
@@ -68,12 +68,12 @@ impl fmt::Display for TermError {
                 let expected = match cast {
                     Cast::Time => "a timestamp such as \"2027-01-31T23:30:00Z\"",
                     Cast::Number => "a number, a string that holds one,",
-                    Cast::Lower => "a string",
+                    Cast::Lower | Cast::AsciiLower => "a string",
                 };
                 write!(f, "a field with {cast} must be {expected} or null")
             }
-            Self::TooLong { bytes } => {
-                write!(f, "the indexed fields take {bytes} bytes; the limit is {TERM_BYTES_MAX}")
+            Self::TooLong { bytes, bytes_max } => {
+                write!(f, "the indexed fields take {bytes} bytes; the limit is {bytes_max}")
             }
         }
     }

@@ -9,7 +9,7 @@ fn index() -> IndexDefinition {
 
 #[test]
 fn terms_are_frozen() {
-    let (long, deep) = ("x".repeat(510), "[".repeat(100_000) + &"]".repeat(100_000));
+    let (long, deep) = ("x".repeat(2698), "[".repeat(100_000) + &"]".repeat(100_000));
     for (row, term) in [
         (r#"{"a":"x","b":{"c":true}}"#, Ok(Some("sx\0$"))),
         (r#" { "b" : { "c" : -120 } , "a" : 120 } "#, Ok(Some("3120-w879"))),
@@ -28,7 +28,7 @@ fn terms_are_frozen() {
         (r#"{"a":01}"#, Err(TermError::UnsupportedType)),
         (r#"{"a":[]}"#, Err(TermError::UnsupportedType)),
         (r#"{"a":"\ud800"}"#, Err(TermError::UnsupportedType)),
-        (&format!(r#"{{"a":"{long}"}}"#), Err(TermError::TooLong { bytes: 513 })),
+        (&format!(r#"{{"a":"{long}"}}"#), Err(TermError::TooLong { bytes: 2701, bytes_max: 2700 })),
     ] {
         assert_eq!(index().term(row.as_bytes()), term.map(|it| it.map(str::to_owned)), "{row:.80}");
     }
@@ -37,8 +37,9 @@ fn terms_are_frozen() {
 #[test]
 fn errors_are_frozen() {
     let [time, number, lower] = Cast::ALL.map(TermError::InvalidCast);
-    let errors =
-        [TermError::UnsupportedType, TermError::TooLong { bytes: 513 }, time, number, lower];
+    let long = format!(r#"{{"a":"{}"}}"#, "x".repeat(510));
+    let too_long = index().term_within(long.as_bytes(), IndexLimits::at(12)).unwrap_err();
+    let errors = [TermError::UnsupportedType, too_long, time, number, lower];
     let texts = [
         "an indexed field must be a string, an integer, a boolean or null",
         "the indexed fields take 513 bytes; the limit is 512",
@@ -64,12 +65,47 @@ fn name_is_the_definition() {
         ("t/:by:a..b", "is not a field"),
         ("t/:by:a::date", "unknown cast"),
         ("t/:by:a::lower::time", "unknown cast"),
+        ("t/:by:a::lower::unicode", "unknown cast"),
         ("t/:by:a:::time", "is not a field"),
         ("t/:by:a,b,c,d,e", "5 fields; must be 1 to 4"),
         (&format!("t/:by:{}", "a".repeat(251)), "257 bytes; the limit is 256"),
     ] {
         assert!(name.parse::<IndexDefinition>().unwrap_err().contains(message), "{name}");
     }
+}
+
+#[test]
+fn internal_name_determines_the_rule_of_lower() {
+    let new: IndexDefinition = "t/:by:a,b::lower".parse().unwrap();
+    let old = new.clone().with_ascii_lower();
+    let row = r#"{"a":"É","b":"AÉ"}"#.as_bytes();
+    for (index, internal_name, term) in
+        [(&old, "t/:by:a,b::lower", "sÉ\0saÉ\0"), (&new, "t/:by:a,b::lower::unicode", "sÉ\0saé\0")]
+    {
+        assert_eq!((index.name(), index.internal_name()), ("t/:by:a,b::lower", internal_name));
+        assert_eq!(IndexDefinition::from_internal_name(internal_name).as_ref(), Ok(index));
+        assert_eq!(index.term(row).unwrap().unwrap(), term);
+    }
+    assert_eq!((old.replacement(), new.replacement()), (Some(new.clone()), None));
+    assert_eq!((index().internal_name(), index().replacement()), (index().name(), None));
+    assert!(IndexDefinition::from_internal_name("t/:by:a::unicode").is_err());
+    for (position, lowered) in
+        [("sÉ\0sÉ\0t/É", "sÉ\0sé\0t/É"), ("17sÉ", "17sé"), ("17!t/É", "17!t/É"), ("sÉ", "sÉ")]
+    {
+        assert_eq!(new.lower_position(position.as_bytes()), lowered.as_bytes());
+    }
+}
+
+#[test]
+fn limits_count_every_index_whose_prefix_matches_a_row() {
+    let limits = IndexLimits { indexes_max: 6, row_indexes_max: 3, term_bytes_max: 0 };
+    let others = ["a/", "a/b/", "a/b/", "a/c/", "d/"];
+    for (prefix, limit) in
+        [("a", Some(3)), ("a/", Some(3)), ("a/b/c/", Some(3)), ("a/c/", None), ("d", None)]
+    {
+        assert_eq!(limits.exceeded_by(prefix, &others), limit, "{prefix}");
+    }
+    assert_eq!(limits.exceeded_by("g/", &["a/", "b/", "c/", "d/", "e/", "f/"]), Some(6));
 }
 
 fn scalar() -> impl Strategy<Value = Value> {

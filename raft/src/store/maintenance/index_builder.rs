@@ -1,4 +1,4 @@
-//! The leader's task that builds and drops indexes, one bounded step at a time. The progress is
+//! The leader's task that builds, replaces and drops indexes, one bounded step at a time. The progress is
 //! replicated, so the next leader continues where this one stops.
 
 use std::sync::Arc;
@@ -7,21 +7,25 @@ use std::time::Duration;
 use hearthdb_io::threads::blocking::blocking;
 use hearthdb_state::command::Command;
 use hearthdb_state::command::context::WriteContext;
-use hearthdb_state::command::index::{Backfill, IndexStep};
+use hearthdb_state::command::index::IndexStep;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::mvcc::values::read_values;
+use hearthdb_state::state::contents::State;
 use hearthdb_state::state::indexes::backfill::RowBatch;
 use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
-use hearthdb_state::state::indexes::{Index, Phase};
+use hearthdb_state::state::indexes::{Index, Indexes, Phase, StepSize};
 use hearthdb_state::value_log::ValueDirectory;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::consensus::capacity::ClusterCapacity;
 use crate::consensus::state_machine::StateHandle;
+use crate::store::idle::IdleDetector;
 use crate::store::leader_router::LeaderRouter;
 
 /// Interval between checks of the leadership, and between attempts to propose a step.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum interval between attempts to replace an index, because each may read its whole table.
+const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum pause after a step. A step that takes longer has mostly waited.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Interval between log messages about the progress.
@@ -35,21 +39,28 @@ pub(crate) struct IndexBuilder {
     pub(crate) state: StateHandle,
     pub(crate) values: Arc<ValueDirectory>,
     pub(crate) capacity: Arc<ClusterCapacity>,
+    pub(crate) idle: Arc<IdleDetector>,
 }
 
 impl IndexBuilder {
     /// Gives each unfinished index one step in turn, so that a small table waits for no large one.
     pub(crate) async fn run(self) {
-        let mut log_at = Instant::now();
+        let (mut log_at, mut replace_at) = (Instant::now(), Instant::now());
         loop {
-            let mut has_advanced = false;
             let indexes = Arc::clone(&self.state.indexes());
+            if Instant::now() >= replace_at && self.start_replacements(&indexes).await {
+                replace_at = Instant::now() + REPLACE_INTERVAL;
+            }
+            let mut has_advanced = false;
             for index in indexes.iter() {
-                let (started, is_leader) =
-                    (Instant::now(), self.router.leadership.borrow().is_leader);
-                if is_leader && self.advance(index).await {
-                    has_advanced = true;
-                    self.log_status(index.definition.name(), &mut log_at);
+                if matches!(index.phase, Phase::Ready | Phase::Failed { .. }) || !self.is_leader() {
+                    continue;
+                }
+                let (started, size) = (Instant::now(), self.step_size());
+                let advanced = self.advance(index, size).await;
+                advanced.iter().for_each(|index| self.log_status(index, &mut log_at));
+                has_advanced |= !advanced.is_empty();
+                if size == StepSize::Small && !advanced.is_empty() {
                     // The pause leaves about half of the time to requests alone.
                     sleep(started.elapsed().min(PAUSE_MAX)).await;
                 }
@@ -60,10 +71,61 @@ impl IndexBuilder {
         }
     }
 
-    /// Proposes the next step of `index`, and returns whether one was committed.
-    async fn advance(&self, index: &Index) -> bool {
-        let Some(step) = self.next_step(index).await else { return false };
-        let op = Op::AdvanceIndex { name: index.definition.to_string(), step };
+    fn is_leader(&self) -> bool {
+        self.router.leadership.borrow().is_leader
+    }
+
+    fn step_size(&self) -> StepSize {
+        // The clients of a simulation never pause, and it must see both sizes.
+        let is_simulated_idle =
+            hearthdb_io::simulation::is_active() && self.state.applied_index().is_multiple_of(2);
+        if is_simulated_idle || self.idle.is_idle() { StepSize::Large } else { StepSize::Small }
+    }
+
+    /// Starts to replace the `indexes` whose `::lower` has the old rule. Returns whether there was one.
+    async fn start_replacements(&self, indexes: &Indexes) -> bool {
+        let mut has_started = false;
+        for index in indexes.iter() {
+            let due = |state: &State| state.due_replacement(index);
+            if self.is_leader()
+                && index.definition.replacement().is_some()
+                && self.state.with_state(due).flatten().is_some()
+            {
+                has_started |= self.propose(index, IndexStep::Replace).await;
+            }
+        }
+        has_started
+    }
+
+    /// Proposes the next step of `index`, and returns the indexes that have taken it.
+    async fn advance(&self, index: &Arc<Index>, size: StepSize) -> Vec<Arc<Index>> {
+        if index.phase == Phase::Dropping {
+            let Some(step) = self.state.with_state(|state| state.next_strip(size)) else {
+                return Vec::new();
+            };
+            return Vec::from_iter(self.propose(index, step).await.then(|| Arc::clone(index)));
+        }
+        let name = index.definition.internal_name();
+        let Some(batch) = self.state.with_state(|state| state.next_row_batch(name, size)).flatten()
+        else {
+            return Vec::new();
+        };
+        let indexes = batch.indexes.clone();
+        let mut is_committed = true;
+        match self.read(batch).await {
+            Ok(step) => is_committed = self.propose(index, step).await,
+            Err(reason) => {
+                for index in &indexes {
+                    is_committed &= self.propose(index, IndexStep::Fail(reason.clone())).await;
+                }
+            }
+        }
+        if is_committed { indexes } else { Vec::new() }
+    }
+
+    /// Returns whether the step was committed.
+    async fn propose(&self, index: &Index, step: IndexStep) -> bool {
+        let op = Op::AdvanceIndex { name: index.definition.internal_name().to_owned(), step };
         let context = WriteContext { bulk: true, ..WriteContext::default() };
         match Command::encode_with_context(&context, &op) {
             Ok(command) => match self.router.proposer.propose(command).await {
@@ -76,20 +138,8 @@ impl IndexBuilder {
         false
     }
 
-    async fn next_step(&self, index: &Index) -> Option<IndexStep> {
-        match index.phase {
-            Phase::Building { .. } => {
-                let name = index.definition.name();
-                let batch = self.state.with_state(|state| state.next_row_batch(name))??;
-                Some(self.read(batch).await.map_or_else(IndexStep::Fail, IndexStep::Backfill))
-            }
-            Phase::Dropping => Some(IndexStep::Strip),
-            Phase::Ready | Phase::Failed { .. } => None,
-        }
-    }
-
     /// Derives the terms of `batch`. An error says why the build must stop, and names the remedy.
-    async fn read(&self, batch: RowBatch) -> Result<Backfill, String> {
+    async fn read(&self, batch: RowBatch) -> Result<IndexStep, String> {
         if self.capacity.quorum_shortage().is_some() {
             return Err("a node is below storage.disk_free_min. Free up disk space".to_owned());
         }
@@ -99,8 +149,8 @@ impl IndexBuilder {
                 error.to_string()
             )
         })?;
-        let derived = blocking(move || batch.into_backfill(&values)).await;
-        let (backfill, needed_bytes) = derived.map_err(|error| error.to_string())?;
+        let derived = blocking(move || batch.into_step(&values)).await;
+        let (step, needed_bytes) = derived.map_err(|error| error.to_string())?;
         let (bytes_max, (used_bytes, _)) =
             (self.capacity.memory_bytes_max(), self.state.memory_usage());
         let needed_bytes = needed_bytes + needed_bytes.min(bytes_max / HEADROOM_DIVISOR);
@@ -111,13 +161,21 @@ impl IndexBuilder {
                 needed_bytes.div_ceil(1 << 20)
             ));
         }
-        Ok(backfill)
+        Ok(step)
     }
 
-    fn log_status(&self, index: &str, log_at: &mut Instant) {
-        let Some(status) = self.state.with_state(|state| state.index_status(index)) else { return };
-        let Some(IndexStatus { state, rows, rows_done, entries, .. }) = status else {
-            return tracing::info!(index, "dropped an index");
+    fn log_status(&self, advanced: &Index, log_at: &mut Instant) {
+        let index = advanced.definition.name();
+        let read = |state: &State| {
+            let current = state.indexes.get(advanced.definition.internal_name());
+            (current.map(|it| state.status_of(it)), state.indexes.serving(index).is_some())
+        };
+        let IndexStatus { state, rows, rows_done, entries, .. } = match self.state.with_state(read)
+        {
+            Some((Some(status), _)) => status,
+            Some((None, true)) => return tracing::info!(index, "replaced an index"),
+            Some((None, false)) => return tracing::info!(index, "dropped an index"),
+            None => return,
         };
         match state {
             IndexState::Ready => tracing::info!(index, rows, entries, "built an index"),

@@ -131,6 +131,7 @@ impl RaftStore {
             state: self.state.clone(),
             values: Arc::clone(self.checkpoints.value_directory()),
             capacity: Arc::clone(&context.capacity),
+            idle: Arc::clone(&self.idle),
         };
         self.spawn_restarting(context, "index builder", index_builder, IndexBuilder::run);
         let defragmenter =

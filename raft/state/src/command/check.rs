@@ -4,21 +4,22 @@
 //! An undecodable entry stops every node that applies it, again on each restart. Every command
 //! therefore enters the log through [`Command::check`], regardless of which node encoded it.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::num::NonZeroU64;
 
 use hearthdb_io::codec::{self, CodecError, RECORD_BYTES_MAX};
-use hearthdb_model::index::{IndexDefinition, TERM_BYTES_MAX};
+use hearthdb_model::index::{IndexDefinition, IndexLimits};
 use hearthdb_model::limits::{
-    CONTENT_TYPE_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX, NAME_BYTES_MAX, TTL_MS_MAX,
-    VALUE_BYTES_MAX,
+    BULK_PAGE_ROWS_MAX, CONTENT_TYPE_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, KEY_BYTES_MAX,
+    NAME_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX,
 };
 
 use crate::command::accounts::{ACCOUNTS_BYTES_MAX, Accounts};
 use crate::command::context::{FENCES_MAX, WriteContext};
-use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX};
+use crate::command::index::{Backfill, IndexStep, STEP_ROWS_MAX, SharedBackfill};
 use crate::command::key::{INTERNAL_KEY_PREFIX, Key};
-use crate::command::level::{LEVEL_12, LEVEL_OLDEST};
+use crate::command::level::{LEVEL_12, LEVEL_13, LEVEL_OLDEST};
 use crate::command::op::{
     AGE_YEARS_MAX, Attachment, Condition, EXPIRE_KEYS_MAX, IMPORT_KEYS_MAX, IMPORT_REVISION_MAX,
     Idempotency, IdempotencyKey, LARGE_TXN_READ_BYTES_MAX, LARGE_TXN_TOTAL_OPS_MAX,
@@ -158,8 +159,13 @@ impl OpV1<'_> {
             | Self::HoldHistory { .. }
             | Self::SetWallClock { .. }
             | Self::CreateIndex { .. }
-            | Self::DropIndex { .. }
-            | Self::AdvanceIndex { .. } => LEVEL_OLDEST,
+            | Self::DropIndex { .. } => LEVEL_OLDEST,
+            Self::AdvanceIndex { step, .. } => match step {
+                IndexStep::Backfill(_) | IndexStep::Fail(_) | IndexStep::Strip => LEVEL_OLDEST,
+                IndexStep::SharedBackfill(_) | IndexStep::StripRows(_) | IndexStep::Replace => {
+                    LEVEL_13
+                }
+            },
             Self::Txn(txn) => txn.required_level(),
         }
     }
@@ -234,11 +240,17 @@ impl Op {
             Self::HoldHistory { ttl_ms } => {
                 Err(InvalidCommand::new("ttl", format!("{ttl_ms} ms; the limit is {TTL_MS_MAX}")))
             }
-            Self::CreateIndex { name } | Self::DropIndex { name } => parse_index(name).map(drop),
+            Self::CreateIndex { name } | Self::DropIndex { name } => {
+                name.parse::<IndexDefinition>().map(drop).map_err(invalid_index)
+            }
             Self::AdvanceIndex { name, step } => match step {
                 IndexStep::Backfill(backfill) => backfill.check(&parse_index(name)?),
                 IndexStep::Fail(reason) => check_max("reason", reason.len(), KEY_BYTES_MAX),
-                IndexStep::Strip => Ok(()),
+                IndexStep::SharedBackfill(backfill) => backfill.check(&parse_index(name)?),
+                IndexStep::StripRows(rows) => {
+                    check_max("rows", usize::from(*rows), BULK_PAGE_ROWS_MAX)
+                }
+                IndexStep::Strip | IndexStep::Replace => Ok(()),
             },
             Self::CreateLogin { data, .. } => check_max("data", data.len(), NAME_BYTES_MAX),
             Self::RevokeToken { name_or_id } => check_text("token", name_or_id, NAME_BYTES_MAX),
@@ -287,7 +299,7 @@ impl Condition {
             Predicate::IndexUnchanged { index, end, .. } => {
                 parse_index(index)?;
                 let bytes = key.len().max(end.as_deref().unwrap_or_default().len());
-                check_max("position", bytes, TERM_BYTES_MAX + KEY_BYTES_MAX + 1)
+                check_max("position", bytes, IndexLimits::LATEST.term_bytes_max + KEY_BYTES_MAX + 1)
             }
             Predicate::Value(value) => check_max("value", value.len(), LARGE_VALUE_BYTES_MAX),
             Predicate::Compare(comparison) => {
@@ -330,17 +342,52 @@ impl Backfill {
     fn check(&self, index: &IndexDefinition) -> CheckResult {
         check_range(&self.start, self.end.as_deref())?;
         check_max("rows", self.rows.len(), STEP_ROWS_MAX)?;
-        check_each("rows", &self.rows, |(key, term)| match term {
-            _ if !key.starts_with(index.prefix().as_bytes()) => {
-                Err(InvalidCommand::new("key", "must begin with the prefix of the index"))
-            }
-            Ok(text) | Err(text) => check_text("term", text, TERM_BYTES_MAX),
+        check_each("rows", &self.rows, |(key, term)| {
+            check_row_key(key, index)?;
+            let (Ok(text) | Err(text)) = term;
+            check_text("term", text, IndexLimits::ORIGINAL.term_bytes_max)
         })
     }
 }
 
-fn parse_index(name: &str) -> Result<IndexDefinition, InvalidCommand> {
-    name.parse().map_err(|reason: String| InvalidCommand::new("index", reason))
+impl SharedBackfill {
+    fn check(&self, first: &IndexDefinition) -> CheckResult {
+        check_range(&self.start, self.end.as_deref())?;
+        check_max("rows", self.rows.len(), BULK_PAGE_ROWS_MAX)?;
+        let mut names = BTreeSet::new();
+        for name in &self.indexes {
+            if parse_index(name)?.prefix() != first.prefix() || !names.insert(name) {
+                return Err(InvalidCommand::new(
+                    "indexes",
+                    "must be distinct, and have one prefix",
+                ));
+            }
+        }
+        check_each("rows", &self.rows, |(key, terms)| {
+            check_row_key(key, first)?;
+            if terms.len() != self.indexes.len() {
+                return Err(InvalidCommand::new("terms", "must be as many as the indexes"));
+            }
+            terms.iter().flatten().try_for_each(|(Ok(text) | Err(text))| {
+                check_text("term", text, IndexLimits::LATEST.term_bytes_max)
+            })
+        })
+    }
+}
+
+fn check_row_key(key: &Key, index: &IndexDefinition) -> CheckResult {
+    if !key.starts_with(index.prefix().as_bytes()) {
+        return Err(InvalidCommand::new("key", "must begin with the prefix of the index"));
+    }
+    Ok(())
+}
+
+fn parse_index(internal_name: &str) -> Result<IndexDefinition, InvalidCommand> {
+    IndexDefinition::from_internal_name(internal_name).map_err(invalid_index)
+}
+
+fn invalid_index(reason: String) -> InvalidCommand {
+    InvalidCommand::new("index", reason)
 }
 
 /// The extra byte allows for the successor of the longest key.

@@ -277,7 +277,7 @@ pub enum Op {
     /// [`Reply::PreconditionFailed`](crate::command::reply::Reply::PreconditionFailed). Does not
     /// advance the store's revision. Only the leader submits this operation.
     AdvanceIndex {
-        /// The name of an [`IndexDefinition`].
+        /// The internal name of an [`IndexDefinition`].
         name: String,
         /// The work to apply.
         step: IndexStep,
@@ -546,7 +546,7 @@ impl Condition {
             Predicate::Compare(Comparison { end, .. }) | Predicate::Unchanged { end, .. } => {
                 KeyRange { start: self.key.clone(), end: end.clone() }
             }
-            Predicate::IndexUnchanged { index, .. } => (index.parse::<IndexDefinition>())
+            Predicate::IndexUnchanged { index, .. } => IndexDefinition::from_internal_name(index)
                 .map_or_else(|_| KeyRange::all(), |index| KeyRange::prefix(index.prefix())),
             Predicate::Precondition(_) | Predicate::Value(_) | Predicate::Version(_) => {
                 KeyRange::single(&self.key)

@@ -3,10 +3,11 @@
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
+use hearthdb_model::index::UNICODE_SUFFIX;
 use serde::{Deserialize, Serialize};
 
 use crate::command::key::{Key, KeyRange};
-use crate::command::level::LEVEL_OLDEST;
+use crate::command::level::{LEVEL_13, LEVEL_OLDEST};
 use crate::command::nesting;
 use crate::command::op::{AddOptions, Attachment, Condition, Precondition, Predicate, Txn, TxnOp};
 use crate::command::query::{Comparison, RangeQuery};
@@ -141,6 +142,10 @@ impl TxnV1<'_> {
     /// every new variant must declare its level.
     pub(super) fn required_level(&self) -> u16 {
         let conditions = self.conditions.iter().map(|condition| match condition {
+            // An older member could not tell the table, and so would refuse what others authorize.
+            ConditionV1::IndexUnchanged { index, .. } if index.ends_with(UNICODE_SUFFIX) => {
+                LEVEL_13
+            }
             ConditionV1::Expect { .. }
             | ConditionV1::Value { .. }
             | ConditionV1::Version { .. }

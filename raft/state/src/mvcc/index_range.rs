@@ -4,8 +4,18 @@ use crate::mvcc::range::{RangePage, RangeRequest};
 use crate::state::contents::State;
 
 impl State {
-    /// Reads one page of the index `name`, or returns `None` unless it is ready. The keys in
-    /// `request` and in the page are positions.
+    /// Like [`State::index_range`], for a client that knows only the old rule of `::lower`. Reads the
+    /// [successor](crate::state::indexes::Indexes::successor) of the index `name`, if there is one.
+    pub fn successor_range(&self, name: &str, request: &RangeRequest) -> Option<RangePage> {
+        let new = self.indexes.successor(name)?;
+        let after = request.after.as_ref().map(|after| new.definition.lower_position(after).into());
+        let request =
+            RangeRequest { range: new.lower_range(&request.range), after, ..request.clone() };
+        self.index_range(new.definition.internal_name(), &request)
+    }
+
+    /// Reads one page of the index with this internal `name`, or returns `None` unless it is ready. The
+    /// keys in `request` and in the page are positions.
     ///
     /// Indexes have no history, so `request` must have no past revision. Nor may it have a rollup.
     pub fn index_range(&self, name: &str, request: &RangeRequest) -> Option<RangePage> {

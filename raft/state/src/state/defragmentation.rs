@@ -226,7 +226,7 @@ impl Evacuation {
                 state.keys.get(old.key()).filter(|current| current.is_same(&old))?;
                 let copy = old.reallocated();
                 state.keys.insert(&copy);
-                state.index_trees.insert(&copy);
+                state.index_trees.insert(&copy, Some(&old));
                 self.old_records.push(old);
                 state.keys.get(copy.key()).map(Part::Record)
             }

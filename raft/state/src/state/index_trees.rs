@@ -8,8 +8,9 @@
 //! **Invariant.** The tree of an ID holds exactly the current records that have a term with that
 //! ID, whether the index is ready, being built or being dropped.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::num::NonZeroU64;
+use std::ops::Range;
 use std::sync::LazyLock;
 
 use imbl::OrdMap;
@@ -37,11 +38,11 @@ impl Default for IndexTrees {
 
 /// Builds the tree of the records for which `prefix` returns what precedes the key in `order`.
 fn build_tree<'a, P: Ord + Copy>(
-    keys: &'a KeyIndex,
+    records: impl Iterator<Item = &'a Record>,
     order: Order,
     prefix: impl Fn(&'a Record) -> Option<P>,
 ) -> KeyIndex {
-    let mut rows = Vec::from_iter(keys.iter().filter_map(|it| Some((prefix(it)?, it))));
+    let mut rows = Vec::from_iter(records.filter_map(|it| Some((prefix(it)?, it))));
     // A stable sort would need half as much memory again.
     rows.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| a.1.key().cmp(b.1.key())));
     KeyIndex::from_sorted(rows.into_iter().map(|(_, record)| record.clone()), order)
@@ -50,23 +51,31 @@ fn build_tree<'a, P: Ord + Copy>(
 impl IndexTrees {
     /// Builds all trees from the records in `keys`, one at a time.
     pub fn build(keys: &KeyIndex) -> Self {
-        let mut ids = BTreeSet::new();
-        ids.extend(keys.iter().flat_map(|record| record.terms().map(|(id, _)| id)));
-        let build = |id| (id, build_tree(keys, Order::Term(id), |record| record.term(id)));
+        // The rows of an index are adjacent, so each reads only its own table.
+        let mut tables = BTreeMap::<IndexId, Range<usize>>::new();
+        for (rank, record) in keys.iter().enumerate() {
+            for (id, _) in record.terms() {
+                tables.entry(id).or_insert(rank..rank).end = rank + 1;
+            }
+        }
+        let build = |(id, ranks): (IndexId, Range<usize>)| {
+            let rows = keys.iter().skip(ranks.start).take(ranks.len());
+            (id, build_tree(rows, Order::Term(id), |record| record.term(id)))
+        };
         Self {
-            by_id: ids.into_iter().map(build).collect(),
-            expiries: build_tree(keys, Order::Expiry, Record::expiry),
+            by_id: tables.into_iter().map(build).collect(),
+            expiries: build_tree(keys.iter(), Order::Expiry, Record::expiry),
         }
     }
 
-    /// Adds the entries of `record`, replacing any at the same positions.
-    pub(super) fn insert(&mut self, record: &Record) {
+    /// Adds the entries of `record`, replacing those of `old` at the same positions.
+    pub(super) fn insert(&mut self, record: &Record, old: Option<&Record>) {
         for (id, term) in record.terms() {
             let tree = self.by_id.entry(id).or_insert_with(|| KeyIndex::empty(Order::Term(id)));
-            tree.upsert(&[term, record.key()].concat(), |_| record.clone());
+            tree.upsert(&[term, record.key()].concat(), old, |_| record.clone());
         }
         if record.expiry().is_some() {
-            self.expiries.upsert(&Order::Expiry.position(record), |_| record.clone());
+            self.expiries.upsert(&Order::Expiry.position(record), old, |_| record.clone());
         }
     }
 
@@ -76,14 +85,14 @@ impl IndexTrees {
             if new.and_then(|new| new.term(id)) != Some(term)
                 && let Some(tree) = self.by_id.get_mut(&id)
             {
-                tree.remove(&[term, old.key()].concat());
+                tree.remove(&[term, old.key()].concat(), Some(old));
                 if tree.is_empty() {
                     self.by_id.remove(&id);
                 }
             }
         }
         if old.expiry().is_some_and(|expiry| new.and_then(Record::expiry) != Some(expiry)) {
-            self.expiries.remove(&Order::Expiry.position(old));
+            self.expiries.remove(&Order::Expiry.position(old), Some(old));
         }
     }
 
@@ -142,14 +151,19 @@ impl State {
 
     /// Replaces the terms of `key`, if it exists, without a revision or an event.
     pub fn set_terms(&mut self, key: &[u8], terms: &Terms) {
-        let Some(old) = self.keys.get(key) else {
-            return;
-        };
+        if let Some(old) = self.keys.get(key).cloned() {
+            self.replace_terms(&old, terms);
+        }
+    }
+
+    /// Like [`State::set_terms`], for `old`, which must be the current record of its key.
+    pub(super) fn replace_terms(&mut self, old: &Record, terms: &Terms) {
         if old.encoded_terms() != terms.as_bytes() {
             let record = old.with_terms(terms.as_bytes());
-            let old = self.keys.insert(&record);
-            self.track_change(old.as_ref(), &record);
-            self.dirty.mark_key(&key.into(), old.as_ref());
+            let (record, replaced) = self.keys.upsert(old.key(), Some(old), |_| record);
+            debug_assert_eq!(replaced.as_ref(), Some(old));
+            self.track_change(Some(old), &record);
+            self.dirty.mark_key(&old.key().into(), Some(old));
         }
     }
 }

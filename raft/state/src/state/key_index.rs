@@ -160,6 +160,18 @@ fn search(entries: &[Record], order: Order, position: &[u8]) -> Result<usize, us
     }
 }
 
+/// Like [`search`], but first looks for the allocation of `known`. That reads no record, and so saves a
+/// cache miss for each entry of the leaf.
+fn locate(
+    entries: &[Record],
+    order: Order,
+    position: &[u8],
+    known: Option<&Record>,
+) -> Result<usize, usize> {
+    let found = known.and_then(|known| entries.iter().position(|entry| entry.is_same(known)));
+    found.map_or_else(|| search(entries, order, position), Ok)
+}
+
 fn child_index(children: &[(Key, KeyIndex)], key: &[u8]) -> usize {
     match jump_search(&children[1..], |(separator, _)| (**separator).cmp(key)) {
         Ok(index) => index + 1,
@@ -259,7 +271,7 @@ impl KeyIndex {
 
     /// Inserts `record` under its key, and returns the previous one.
     pub fn insert(&mut self, record: &Record) -> Option<Record> {
-        self.upsert(record.key(), |_| record.clone()).1
+        self.upsert(record.key(), None, |_| record.clone()).1
     }
 
     /// Inserts `records`. An empty index takes them in linear time if they are in ascending order.
@@ -299,13 +311,14 @@ impl KeyIndex {
     }
 
     /// Sets the entry at `position` to what `new` makes of its record. The new record must have that
-    /// position. Returns the new and the previous record.
+    /// position. Returns the new and the previous record. It is faster if the previous one is `known`.
     pub(crate) fn upsert(
         &mut self,
         position: &[u8],
+        known: Option<&Record>,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
-        let records = self.upsert_below(position, new);
+        let records = self.upsert_below(position, known, new);
         if self.is_too_wide() {
             let mut children = vec![(Key::default(), std::mem::take(self))];
             split_child(&mut children, 0);
@@ -317,10 +330,11 @@ impl KeyIndex {
     fn upsert_below(
         &mut self,
         position: &[u8],
+        known: Option<&Record>,
         new: impl FnOnce(Option<&Record>) -> Record,
     ) -> (Record, Option<Record>) {
         let (record, old) = match Arc::make_mut(&mut self.node) {
-            Node::Leaf(entries, order) => match search(entries, *order, position) {
+            Node::Leaf(entries, order) => match locate(entries, *order, position, known) {
                 Ok(index) => {
                     let record = new(Some(&entries[index]));
                     self.created_max = self.created_max.max(record.created_revision());
@@ -335,7 +349,7 @@ impl KeyIndex {
             },
             Node::Branch(children) => {
                 let index = child_index(children, position);
-                let records = children[index].1.upsert_below(position, new);
+                let records = children[index].1.upsert_below(position, known, new);
                 self.created_max = self.created_max.max(children[index].1.created_max);
                 split_child(children, index);
                 records
@@ -350,9 +364,9 @@ impl KeyIndex {
         (record, old)
     }
 
-    /// Removes `key`, and returns its record.
-    pub fn remove(&mut self, key: &[u8]) -> Option<Record> {
-        let removed = self.remove_below(key);
+    /// Removes `key`, and returns its record. It is faster if that record is `known`.
+    pub fn remove(&mut self, key: &[u8], known: Option<&Record>) -> Option<Record> {
+        let removed = self.remove_below(key, known);
         if let Node::Branch(children) = &*self.node
             && let [(_, only)] = &children[..]
         {
@@ -361,15 +375,15 @@ impl KeyIndex {
         removed
     }
 
-    fn remove_below(&mut self, key: &[u8]) -> Option<Record> {
+    fn remove_below(&mut self, key: &[u8], known: Option<&Record>) -> Option<Record> {
         let removed = match Arc::make_mut(&mut self.node) {
             Node::Leaf(entries, order) => {
-                let index = search(entries, *order, key).ok()?;
+                let index = locate(entries, *order, key, known).ok()?;
                 remove_exact(entries, index)
             }
             Node::Branch(children) => {
                 let index = child_index(children, key);
-                let removed = children[index].1.remove_below(key)?;
+                let removed = children[index].1.remove_below(key, known)?;
                 if children[index].1.is_too_narrow() {
                     let left = index.saturating_sub(1);
                     let (_, right) = remove_exact(children, left + 1);
@@ -685,15 +699,20 @@ mod tests {
         let (mut index, mut model, mut views) = (KeyIndex::default(), BTreeMap::new(), Vec::new());
         for step in 0..24_000_u64 {
             let key = random_key(&mut rng);
+            // The record is known, is known in an allocation that the tree lacks, or is unknown.
+            let known = model.get(&key).filter(|_| step % 3 > 0);
+            let known =
+                known.map(|it: &Record| if step % 3 == 1 { it.clone() } else { it.reallocated() });
             // The tree grows, churns and vanishes.
             if rng.random_bool([0.9, 0.5, 0.0, 0.0][(step / 3000 % 4) as usize]) {
                 // An import can lower the revision of a key.
                 let revision = if rng.random_ratio(1, 4) { step / 2 } else { step };
                 let metadata = Metadata::new("".into(), revision, revision, 1, None);
                 let record = Record::new(&key, &metadata, ValueV1::Inline(b""));
-                assert_eq!(index.insert(&record), model.insert(key, record));
+                let (_, old) = index.upsert(&key, known.as_ref(), |_| record.clone());
+                assert_eq!(old, model.insert(key, record));
             } else {
-                assert_eq!(index.remove(&key), model.remove(&key));
+                assert_eq!(index.remove(&key, known.as_ref()), model.remove(&key));
             }
             if step % 1700 == 0 {
                 index = KeyIndex::default();

@@ -3,9 +3,9 @@
 use std::num::NonZeroU64;
 
 use hearthdb_io::threads::blocking::in_place;
+use hearthdb_model::index::IndexLimits;
 use smol_str::SmolStr;
 
-use crate::command::index::ROW_INDEXES_MAX;
 use crate::command::key::Key;
 use crate::command::once_key::is_once_key;
 use crate::command::op::{Expiry, PREFIX_KEYS_MAX};
@@ -100,9 +100,9 @@ impl State {
         value: &[u8],
         metadata: impl FnOnce(Option<&Record>) -> Metadata,
     ) -> bool {
-        let terms = self.indexes.terms(&key, value, &mut changes.indexed_rows);
+        let terms = self.derive_terms(&key, value, &mut changes.indexed_rows);
         let (log, inline_bytes_max) = (&self.history.log, self.inline_bytes_max());
-        let (record, old) = self.keys.upsert(&key, |old| {
+        let (record, old) = self.keys.upsert(&key, None, |old| {
             changes.put(log, &key, metadata(old), (value, &terms), inline_bytes_max, old)
         });
         self.track_change(old.as_ref(), &record);
@@ -112,7 +112,18 @@ impl State {
 
     /// Removes `key`, and returns whether it existed.
     pub fn remove(&mut self, changes: &mut Changes, key: &[u8], removal: Removal) -> bool {
-        let Some(old) = self.discard_key(key) else {
+        self.remove_known(changes, key, None, removal)
+    }
+
+    /// Like [`State::remove`], but faster if the record is `known`.
+    fn remove_known(
+        &mut self,
+        changes: &mut Changes,
+        key: &[u8],
+        known: Option<&Record>,
+        removal: Removal,
+    ) -> bool {
+        let Some(old) = self.discard_known(key, known) else {
             return false;
         };
         let key = Key::from(key);
@@ -133,7 +144,7 @@ impl State {
     pub(super) fn delete_all(&mut self, changes: &mut Changes, records: &[Record]) {
         self.change_many(records.len(), |state| {
             for record in records {
-                state.remove(changes, record.key(), Removal::Deleted);
+                state.remove_known(changes, record.key(), Some(record), Removal::Deleted);
             }
         });
     }
@@ -158,7 +169,8 @@ impl State {
     /// Runs `change`, which affects this number of `keys` and their index entries. If that takes
     /// long, the thread's other tasks move to another, so that heartbeats continue.
     fn change_many(&mut self, keys: usize, change: impl FnOnce(&mut Self)) {
-        if keys * (1 + self.indexes.iter().len().min(ROW_INDEXES_MAX)) > PREFIX_KEYS_MAX {
+        let row_indexes = self.indexes.iter().len().min(IndexLimits::LATEST.row_indexes_max);
+        if keys * (1 + row_indexes) > PREFIX_KEYS_MAX {
             in_place(|| change(self))
         } else {
             change(self)
@@ -184,12 +196,16 @@ impl State {
             self.index_trees.remove(old, Some(record));
         }
         self.track_record(record);
-        self.index_trees.insert(record);
+        self.index_trees.insert(record, old);
     }
 
     /// Removes `key` and all that is derived from it, without a revision or history.
     pub fn discard_key(&mut self, key: &[u8]) -> Option<Record> {
-        let old = self.keys.remove(key)?;
+        self.discard_known(key, None)
+    }
+
+    fn discard_known(&mut self, key: &[u8], known: Option<&Record>) -> Option<Record> {
+        let old = self.keys.remove(key, known)?;
         self.untrack_record(&old);
         self.index_trees.remove(&old, None);
         Some(old)

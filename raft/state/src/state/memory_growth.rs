@@ -1,6 +1,6 @@
 //! The memory that an operation would add to the state, by the sizes in [`crate::state::memory`].
 
-use hearthdb_model::index::TERM_BYTES_MAX;
+use hearthdb_model::index::IndexLimits;
 
 use crate::command::once_key::is_once_key;
 use crate::command::op::{Attachment, Expiry, Op, TxnOp};
@@ -61,9 +61,9 @@ impl Put<'_> {
             is_expiring,
         };
         let term_lengths = indexes.maintained(key).filter_map(|index| match (state, self.value) {
-            (None, _) => Some(TERM_BYTES_MAX),
             (_, Some(value)) => Some(index.definition.term(value).ok()??.len()),
-            (_, None) => Some(old?.term(index.id)?.len()),
+            (None, None) => Some(IndexLimits::LATEST.term_bytes_max),
+            (Some(_), None) => Some(old?.term(index.id)?.len()),
         });
         let new_bytes = new.bytes_max(&Vec::from_iter(term_lengths));
         // Comparing the bounds lets a full store overwrite a value with one of the same size.
@@ -77,7 +77,8 @@ impl Put<'_> {
 
 /// Returns the maximum number of bytes by which `op` raises [`State::memory_bytes`] of `state`.
 /// An overwrite can add a size class beyond that, when its record's numbers grow.
-/// Without a state, every key counts as new and every term as maximal, which needs no lookup.
+/// Without a state, every key counts as new and every term of a kept value as maximal, which needs no
+/// lookup.
 ///
 /// All branches of a transaction count, because its conditions may change before it is applied.
 pub fn growth_bytes(op: &Op, indexes: &Indexes, state: Option<&State>) -> u64 {

@@ -112,6 +112,7 @@ impl State {
             Predicate::IndexUnchanged { index, end, revision, count } => {
                 let range = KeyRange { start: key.clone(), end: end.clone() };
                 self.is_index_unchanged(index, &range, *revision, *count)
+                    || self.is_successor_unchanged(index, &range, *revision, *count)
             }
             Predicate::Compare(comparison) => {
                 let mut is_empty = true;

@@ -5,7 +5,7 @@ pub(crate) mod query;
 use axum::http::{StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use hearthdb_api::indexes::{self as api, IndexInfo, IndexList};
+use hearthdb_api::indexes::{self as api, IndexInfo, IndexList, IndexReplacement};
 use hearthdb_server::connections::parameters::{Parameters, reject_query};
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::{Code, Problem};
@@ -91,9 +91,11 @@ async fn write(caller: &Caller, uri: &Uri, to_op: fn(String) -> Op) -> Result<Re
     Ok((Extension(AuditObject(format!("index {index}"))), result).into_response())
 }
 
-/// Returns the indexes that `caller` may query, but that are not ready.
+/// Returns the indexes that `caller` may query, but that are not ready, or are being replaced.
 pub(crate) fn unready(caller: &Caller, view: &State) -> Vec<IndexInfo> {
-    readable(caller, view).into_iter().filter(|it| it.state != api::IndexState::Ready).collect()
+    let is_unready =
+        |it: &IndexInfo| it.state != api::IndexState::Ready || it.replacement.is_some();
+    readable(caller, view).into_iter().filter(is_unready).collect()
 }
 
 /// A status counts rows and may name them, so it requires access to the whole table.
@@ -106,7 +108,7 @@ fn readable(caller: &Caller, view: &State) -> Vec<IndexInfo> {
 }
 
 pub(super) fn to_info(
-    IndexStatus { definition, state, rows, rows_done, entries }: IndexStatus,
+    IndexStatus { definition, state, rows, rows_done, entries, replacement }: IndexStatus,
 ) -> IndexInfo {
     let (state, failure) = match state {
         IndexState::Building => (api::IndexState::Building, None),
@@ -114,5 +116,12 @@ pub(super) fn to_info(
         IndexState::Failed(reason) => (api::IndexState::Failed, Some(reason)),
         IndexState::Dropping => (api::IndexState::Dropping, None),
     };
-    IndexInfo { name: definition.to_string(), state, rows, rows_done, entries, failure }
+    let name = definition.to_string();
+    let internal_name =
+        definition.has_unicode_lower().then(|| definition.internal_name().to_owned());
+    let replacement = replacement.map(|status| {
+        let IndexInfo { rows_done, failure, .. } = to_info(*status);
+        IndexReplacement { rows_done, failure }
+    });
+    IndexInfo { name, state, rows, rows_done, entries, failure, internal_name, replacement }
 }

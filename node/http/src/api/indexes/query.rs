@@ -77,6 +77,8 @@ pub(crate) struct IndexQuery {
 ///
 /// Returns rows in the order of the index. The `key` of each item is a position: the term that
 /// encodes the row's fields, followed by its key. This is a linearizable read, and safe to resend.
+///
+/// If the index has an `internal_name`, query that, and lower every letter of a `::lower` field.
 #[cfg_attr(test, utoipa::path(
     post, path = "/v1/indexes/{index}", tag = "indexes", operation_id = "index_query",
     params(IndexPath, PositionQuery, ValueEncoding),
@@ -88,7 +90,7 @@ pub(crate) async fn query(
     head: RequestHead,
     body: Body,
 ) -> Result<Response, Problem> {
-    let (caller, index) = (&caller, &path::index(&head.uri)?);
+    let (caller, index) = (&caller, &path::queried_index(&head.uri)?);
     let params = Parameters::parse(&head.uri, &PAGE_PARAMETERS)?;
     let range = position_range(params.get("prefix"), params.get("start"), params.get("end"));
     let (ref request, encoding) = parse_page(&params, range)?;
@@ -103,7 +105,8 @@ pub(crate) async fn query(
     drop(bytes);
 
     let read = |view: View| async move {
-        let page = view.index_range(index.name(), request);
+        let page = view.index_range(index.internal_name(), request);
+        let page = page.or_else(|| view.successor_range(index.internal_name(), request));
         let page = page.ok_or_else(|| Problem::index_unavailable(&view, index.name()))?;
         check_conditions(caller, view, txn).await.map(|()| page)
     };

@@ -25,18 +25,19 @@ pub(super) fn find_index(
     prefix: &str,
     wanted: &str,
 ) -> Result<IndexDefinition, Problem> {
-    let indexes = state.indexes.iter().map(|index| &index.definition);
+    let indexes = state.indexes.all_serving().map(|index| &index.definition);
     let indexes = Vec::from_iter(indexes.filter(|index| index.prefix() == prefix));
     let found = indexes.iter().filter(|it| it.name() == wanted || it.fields_text() == wanted);
     // A unique index may be replacing one with the same fields.
     let is_ready = |name| state.index_range(name, &first_in(KeyRange::prefix(""))).is_some();
-    found.max_by_key(|index| is_ready(index.name())).map(|index| (*index).clone()).ok_or_else(
-        || {
+    found
+        .max_by_key(|index| is_ready(index.internal_name()))
+        .map(|index| (*index).clone())
+        .ok_or_else(|| {
             let fields = Vec::from_iter(indexes.iter().map(|index| index.fields_text()));
             let detail = format!("index: {prefix} has no index {wanted:?}. It has {fields:?}");
             Problem::new(Code::NotFound, detail)
-        },
-    )
+        })
 }
 
 /// Returns the positions that `filter` selects.
@@ -82,7 +83,7 @@ fn extend_term(
         let characters = part_type.first_characters();
         let [start, end] = [characters.start, characters.end].map(|it| format!("{term}{it}"));
         let range = KeyRange { start: start.into(), end: Some(end.into()) };
-        let page = state.index_range(index.name(), &first_in(range));
+        let page = state.index_range(index.internal_name(), &first_in(range));
         page.is_some_and(|page| !page.records.is_empty())
     };
     let invalid = |reason: &str| invalid_parameter(format!("{} = {value:?}: {reason}", field.path));

@@ -130,10 +130,11 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     let store = caller.store().await?;
     let (request, index) = (&request, index.as_ref());
     let read = |view: View| async move {
-        let Some(name) = index.map(IndexDefinition::name) else {
+        let Some(index) = index else {
             return Ok(store.range(view, request.clone()).await?);
         };
-        view.index_range(name, request).ok_or_else(|| Problem::index_unavailable(&view, name))
+        let page = view.index_range(index.internal_name(), request);
+        page.ok_or_else(|| Problem::index_unavailable(&view, index.name()))
     };
     let (page, values, reservation) =
         read_page(caller, request, view, scan_permit, read, page_memory_bytes).await?;

@@ -3,13 +3,18 @@
 //! Only the application knows which fields its rows must have, so a node checks the stored rows
 //! *before* it starts a build. An index that is being built or is ready has therefore passed that
 //! check, and a restart can neither repeat the check nor evade it.
+//!
+//! The indexes of a table are checked in one scan, and then declared together, so that the leader builds
+//! them in one pass.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hearthdb_api::tables::RowFailure;
+use hearthdb_model::index::IndexLimits;
+use hearthdb_model::level::LEVEL_13;
 use hearthdb_raft::RaftStore;
-use hearthdb_server::request::declared_indexes::is_ready;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_state::command::context::WriteContext;
@@ -61,20 +66,13 @@ impl Builds {
 
     /// Waits until each is ready.
     async fn wait(&mut self) {
-        let mut interval = POLL_INTERVAL_MIN;
+        let (node, mut interval) = (Arc::clone(&self.node), POLL_INTERVAL_MIN);
         loop {
-            if let Some(store) = self.node.store.get() {
-                for index in &mut self.indexes {
-                    index.advance(&self.node, &self.rows, store).await;
-                }
+            if let Some(store) = node.store.get() {
+                self.advance(store).await;
                 let failure = self.indexes.iter().find_map(|index| index.failure.clone());
-                *self.node.hosted.indexes.failure.lock() = failure;
-                if let Ok(view) = store.unchecked_view()
-                    && self
-                        .indexes
-                        .iter()
-                        .all(|index| is_ready(&view, &index.declaration.definition))
-                {
+                *node.hosted.indexes.failure.lock() = failure;
+                if self.indexes.iter().all(|index| store.is_index_ready(index.name())) {
                     return;
                 }
             }
@@ -85,13 +83,80 @@ impl Builds {
 
     /// Declares them after a drop. The node stays ready, or else all would stop serving.
     async fn maintain(&mut self) {
-        while let Some(store) = self.node.store.get().filter(|_| !self.node.is_stopping()) {
-            for index in &mut self.indexes {
-                index.advance(&self.node, &self.rows, store).await;
-            }
+        let node = Arc::clone(&self.node);
+        while let Some(store) = node.store.get().filter(|_| !node.is_stopping()) {
+            self.advance(store).await;
             sleep(POLL_INTERVAL_MAX).await;
         }
     }
+
+    /// Takes the next step towards ready indexes, and logs the progress.
+    async fn advance(&mut self, store: &RaftStore) {
+        let mut due_by_table = BTreeMap::<String, Vec<&mut Build>>::new();
+        for index in &mut self.indexes {
+            match store.peek(|state| index.status(state)) {
+                Ok(Some(
+                    status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. },
+                )) => {
+                    index.report(&status);
+                    index.conclude(&self.node, Ok(()), Duration::ZERO);
+                }
+                Ok(_)
+                    if Instant::now() >= index.retry_at
+                        && self.node.hosted.health.is_admitted() =>
+                {
+                    let table = index.declaration.definition.prefix().to_owned();
+                    due_by_table.entry(table).or_default().push(index);
+                }
+                Ok(_) | Err(_) => {}
+            }
+        }
+        for mut due in due_by_table.into_values() {
+            let started = Instant::now();
+            if let Err(error) = declare(&self.node, &self.rows, store, &mut due).await {
+                for index in due {
+                    index.conclude(&self.node, Err(error.clone().into()), started.elapsed());
+                }
+            }
+        }
+    }
+}
+
+/// Starts the builds of those indexes of one table that no row violates.
+async fn declare(
+    node: &Arc<NodeState>,
+    rows: &Store,
+    store: &RaftStore,
+    due: &mut [&mut Build],
+) -> Result<(), Error> {
+    let started = Instant::now();
+    // The local state of a node may be older than that of its cluster.
+    store.catch_up_with_leader().await.map_err(Problem::from)?;
+    let (mut builds, mut declarations) = (Vec::new(), Vec::new());
+    for index in due {
+        // The rows are checked by the rule of `::lower` that the build is going to have.
+        let mut declaration = index.declaration.clone();
+        let failure = match store.peek(|state| index.status(state)).map_err(Problem::from)? {
+            Some(IndexStatus { state: IndexState::Failed(reason), definition, .. }) => {
+                declaration.definition = definition;
+                Some(reason)
+            }
+            Some(_) => continue,
+            None => None,
+        };
+        if store.feature_level() < LEVEL_13 {
+            declaration.definition = declaration.definition.with_ascii_lower();
+        }
+        builds.push((index, failure));
+        declarations.push(declaration);
+    }
+    let violations =
+        rows.violating_rows(&declarations, IndexLimits::at(store.feature_level())).await?;
+    for ((index, failure), violations) in builds.into_iter().zip(violations) {
+        let result = index.build(store, violations, failure).await;
+        index.conclude(node, result, started.elapsed());
+    }
+    Ok(())
 }
 
 /// The reason why an index has not advanced.
@@ -154,21 +219,13 @@ impl Build {
         view.index_status(self.name()).filter(|status| status.state != IndexState::Dropping)
     }
 
-    /// Takes the next step towards a ready index, and logs the progress.
-    async fn advance(&mut self, node: &Arc<NodeState>, rows: &Store, store: &RaftStore) {
-        let Ok(status) = store.unchecked_view().map(|view| self.status(&view)) else { return };
-        let started = Instant::now();
-        let result = match status {
-            Some(status @ IndexStatus { state: IndexState::Building | IndexState::Ready, .. }) => {
-                self.report(&status);
-                Ok(())
-            }
-            _ if started < self.retry_at || !node.hosted.health.is_admitted() => return,
-            Some(IndexStatus { state: IndexState::Failed(reason), .. }) => {
-                self.build(rows, store, Some(reason)).await
-            }
-            _ => self.build(rows, store, None).await,
-        };
+    /// Records the `result` of an attempt to advance, which has taken `attempt_time`.
+    fn conclude(
+        &mut self,
+        node: &Arc<NodeState>,
+        result: Result<(), BuildError>,
+        attempt_time: Duration,
+    ) {
         let violations = match result {
             Ok(()) => {
                 self.failure = None;
@@ -176,7 +233,7 @@ impl Build {
             }
             Err(BuildError::Outage) => return,
             Err(BuildError::Failure(cause, violations)) => {
-                self.fail(&cause, &violations.examples, started.elapsed());
+                self.fail(&cause, &violations.examples, attempt_time);
                 violations
             }
         };
@@ -198,16 +255,10 @@ impl Build {
     /// Starts a build, once no row violates the index. `failure` is the reason why the last one failed.
     async fn build(
         &mut self,
-        rows: &Store,
         store: &RaftStore,
+        violations: Violations,
         failure: Option<String>,
     ) -> Result<(), BuildError> {
-        // The local state of a node may be older than that of its cluster.
-        let exists = store.linearizable_view().await.map(|view| self.status(&view).is_some());
-        if exists.map_err(Problem::from)? && failure.is_none() {
-            return Ok(());
-        }
-        let violations = rows.violating_rows(&self.declaration).await?;
         if violations.rows > 0 {
             return Err(BuildError::Failure(describe(&violations), violations));
         }
@@ -225,7 +276,7 @@ impl Build {
         let submitter = Submitter::new(Principal::Node, &op);
         store.write_with_context(&WriteContext { submitter, ..Default::default() }, &op).await?;
         // Until this node has applied the declaration, it would report an earlier failure.
-        store.linearizable_view().await?;
+        store.catch_up_with_leader().await?;
         self.has_started = true;
         Ok(())
     }

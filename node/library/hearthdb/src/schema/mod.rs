@@ -16,6 +16,7 @@ mod checkpoint;
 mod fingerprint;
 pub(crate) mod guard;
 pub(crate) mod history;
+mod index_limits;
 mod indexes;
 pub(crate) mod release;
 mod row_check;
@@ -28,6 +29,7 @@ use std::sync::Arc;
 use anyhow::anyhow;
 use futures_util::future::join_all;
 use hearthdb_api::tables::{check_prefix, is_inside};
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::search_indexes::SearchDeclaration;
 use hearthdb_store::backend::Declaration;
@@ -76,6 +78,10 @@ impl Schema {
         })
     }
 
+    fn index_definitions(&self) -> Vec<IndexDefinition> {
+        self.indexes().map(|index| index.definition.clone()).collect()
+    }
+
     fn backfills_before(&self, position: usize, prefix: &str) -> Vec<Arc<dyn Backfill>> {
         let of_table = self.steps[..position].iter().filter_map(|step| match step {
             Step::Backfill(earlier) if earlier.table.prefix == prefix => Some(&earlier.backfill),
@@ -99,6 +105,7 @@ impl Schema {
         if let Some(Err(reason)) = self.searches.iter().find(|search| search.is_err()) {
             return Err(refusal(reason));
         }
+        index_limits::check(&self.index_definitions()).map_err(refusal)?;
         check_prefixes(&self.tables).map_err(refusal)?;
         catalog::entries(&self.tables, &self.annotations).map(drop).map_err(refusal)
     }
@@ -133,7 +140,8 @@ impl Schema {
                     if let Some(task) =
                         fill_defaults(position, definition.name(), definition.prefix(), defaults)
                     {
-                        add_backfill(task, &mut builds);
+                        // It needs no index, so it does not separate those that are built together.
+                        add_backfill(task, &mut Builds::new(node, context.store()));
                     }
                     builds.add(index.clone());
                 }
@@ -165,6 +173,7 @@ impl Schema {
         self.started_searches = self.searches.len();
         let node = Arc::clone(node);
         let guard = guard.clone();
+        let definitions = self.index_definitions();
         async move {
             if let Err(stale) = guard.wait_for_admission(&node).await {
                 backfills.into_iter().for_each(BackfillTask::cancel);
@@ -174,6 +183,7 @@ impl Schema {
             if node.store.is_compute_only {
                 return Ok(());
             }
+            index_limits::wait_for_capacity(&node, &definitions).await;
             let mut backfills = backfills.into_iter();
             for builds in groups {
                 builds.start().await;

@@ -62,7 +62,7 @@ impl Target {
 
     /// Stored records have these hashes, so their inputs are frozen.
     fn fingerprint(&self, kind: Kind, site: Site) -> Result<Fingerprint> {
-        let KeyRange { index, prefix, start, end } = self.request.remaining_range();
+        let KeyRange { index, prefix, start, end, .. } = self.request.remaining_range();
         let list = hash(&(kind == Kind::Delete, index, prefix))?;
         let limit = (self.limit != usize::MAX).then_some(self.limit);
         let options = (self.request.is_reverse, self.request.offset, limit);
@@ -162,14 +162,19 @@ pub(super) struct BulkChange {
 }
 
 impl BulkChange {
-    pub(super) async fn begin(target: Target, kind: Kind, site: Site) -> Result<Self> {
+    pub(super) async fn begin(mut target: Target, kind: Kind, site: Site) -> Result<Self> {
         // A call within the closure of a transaction must not count as one of the job's.
         target.store.backend()?;
         let (job, progress) = JobContext::enter(&target.store, || target.fingerprint(kind, site))?;
+        let store = job.call().map_or(&target.store, JobCall::store).current();
+        if target.request.range.unicode.is_some() {
+            let request = target.request.clone();
+            target.request = store.read_snapshot(async move |tx| tx.resolve(request).await).await?;
+        }
         let range = target.request.remaining_range();
         let step_rows = if kind == Kind::Delete { DELETE_STEP_ROWS } else { STEP_ROWS };
         let mut bulk = Self {
-            store: job.call().map_or(&target.store, JobCall::store).current(),
+            store,
             scope: Arc::new(Scope { index: range.definition()?, range, job }),
             prefix_bytes: target.prefix_bytes,
             is_reverse: target.request.is_reverse,

@@ -61,14 +61,14 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// |---|---|---|
 /// | `::time` | the timestamps of chrono, time and jiff, and RFC 3339 text | by instant; no offset means UTC |
 /// | `::number` | floats, decimals, and strings that hold a number | by exact decimal value |
-/// | `::lower` | strings | ignores the case of ASCII letters only |
+/// | `::lower` | strings | ignores the case of every letter |
 ///
 /// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. In
 /// later fields, `None` sorts first, a range includes it only as its bound, and the row is never a duplicate.
 ///
 /// # Errors
 /// A query fails with [`Code::IndexUnavailable`] unless the index has been declared and built. A write
-/// fails with [`Code::InvalidBody`] if a field has another type, or all take more than 512 bytes. On a
+/// fails with [`Code::InvalidBody`] if a field has another type, or all take more than 2,700 bytes. On a
 /// node that declares the index, so does a put that lacks a field which is not an `Option`.
 #[must_use = "pass it to `App::index` or `list`"]
 pub struct Index<T, K, V> {
@@ -127,8 +127,8 @@ impl<T, K, V> Index<T, K, V> {
         Selection::new(self.term.clone().and_then(|term| {
             self.table.check_unambiguous()?;
             let definition = self.definition().map_err(|it| Error::new(Code::Internal, it))?;
-            let range = KeyRange::prefix(validate("index query", prefix(&term)?.into())?);
-            let range = KeyRange { index: Some(definition.name().to_owned()), ..range };
+            let range =
+                KeyRange::of_index(definition, validate("index query", prefix(&term)?.into())?);
             Ok(Rows { range, table_prefix: self.table.prefix().to_owned(), term })
         }))
     }

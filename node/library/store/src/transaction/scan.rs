@@ -28,11 +28,22 @@ const FIRST_PAGE_ROWS: usize = 32;
 const SKIPPED_ROWS_MIN: usize = 16;
 
 impl Transaction {
+    /// Returns `request` by the rule of `::lower` that its index has.
+    pub(crate) async fn resolve(&self, mut request: PageRequest) -> Result<PageRequest> {
+        if let Some(unicode) = request.take_unicode()
+            && self.snapshot.lowers_every_letter(request.range.subject()).await?
+        {
+            return Ok(unicode);
+        }
+        Ok(request)
+    }
+
     pub(crate) async fn scan_range(
         &self,
         request: PageRequest,
         limit: usize,
     ) -> Result<Vec<Entry<Bytes>>> {
+        let request = self.resolve(request).await?;
         let index = request.range.definition()?;
         let mut overlay = self.writes.lock().overlay(&request.remaining_range())?;
         to_rows(index.as_ref(), self.scan_positions(overlay.as_mut(), request, limit).await?)
@@ -233,16 +244,26 @@ struct Cursor {
     request: PageRequest,
     remaining: usize,
     page_rows: usize,
+    /// Until the first page, the cursor that takes over if the index lowers every letter.
+    unicode: Option<Box<Cursor>>,
 }
 
 impl Cursor {
-    fn new(tx: &Transaction, request: PageRequest, limit: usize) -> Result<Self> {
+    fn new(tx: &Transaction, mut request: PageRequest, limit: usize) -> Result<Self> {
+        let unicode =
+            request.take_unicode().map(|request| Self::new(tx, request, limit).map(Box::new));
+        let unicode = unicode.transpose()?;
         let index = request.range.definition()?;
         let overlay = tx.writes.lock().overlay(&request.remaining_range())?;
-        Ok(Self { index, overlay, request, remaining: limit, page_rows: FIRST_PAGE_ROWS })
+        Ok(Self { index, overlay, request, remaining: limit, page_rows: FIRST_PAGE_ROWS, unicode })
     }
 
     async fn next_page(&mut self, tx: &Transaction) -> Result<Vec<Entry<Bytes>>> {
+        if let Some(unicode) = self.unicode.take()
+            && tx.snapshot.lowers_every_letter(self.request.range.subject()).await?
+        {
+            *self = *unicode;
+        }
         let rows = self.page_rows.min(self.remaining);
         let page = tx.scan_positions(self.overlay.as_mut(), self.request.clone(), rows).await?;
         self.remaining = if page.len() < rows { 0 } else { self.remaining - rows };
@@ -297,7 +318,7 @@ impl Source for &Transaction {
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
-        Box::pin(self.count_range(request.range))
+        Box::pin(async move { self.count_range(self.resolve(request).await?.range).await })
     }
 }
 

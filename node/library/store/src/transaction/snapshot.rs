@@ -233,6 +233,11 @@ impl Snapshot {
         self.reads.lock().bytes
     }
 
+    /// See [`Attempt::lowers_every_letter`].
+    pub(super) async fn lowers_every_letter(&self, index: &str) -> Result<bool> {
+        self.read(index, self.attempt.lowers_every_letter(index)).await
+    }
+
     pub(super) fn is_cluster_idle(&self) -> bool {
         self.attempt.is_cluster_idle()
     }

@@ -38,6 +38,10 @@ struct CountingAttempt {
 }
 
 impl Attempt for CountingAttempt {
+    fn lowers_every_letter<'a>(&'a self, _: &'a str) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(std::future::ready(Ok(true)))
+    }
+
     fn get<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Option<UnnamedEntry>>> {
         self.work.fetch_add(1, Ordering::Relaxed);
         let entry = self.rows.get(key).map(|json| backend::entry((), json.clone(), 1, None));

@@ -104,7 +104,8 @@ impl PendingWrites {
                     // The write will be refused, which may leave an earlier one of the same row.
                     Err(_) => true,
                 };
-                view.index_position(index.name(), key).is_some_and(|old| positions.contains(&old))
+                view.index_position(index.internal_name(), key)
+                    .is_some_and(|old| positions.contains(&old))
                     || value.as_ref().is_some_and(enters)
             })
     }

@@ -11,6 +11,7 @@ pub(super) mod time;
 use std::fmt;
 
 use crate::index::json::string;
+use crate::index::lowercase::to_lowercase;
 use crate::index::term::{TermError, append_integer, append_text};
 
 /// The conversion that follows the name of a field, as in `created::time`.
@@ -20,19 +21,21 @@ pub enum Cast {
     Time,
     /// A JSON number or a string that holds one, in exact decimal order.
     Number,
-    /// A string whose ASCII letters are lowercased. Other letters are not, because their case can
-    /// change with the version of Unicode.
+    /// A string whose letters are [lowercased](to_lowercase).
     Lower,
+    /// `::lower` in an index that was created below feature level 13. It lowercases only A to Z.
+    AsciiLower,
 }
 
 impl Cast {
+    /// The casts that a field can name.
     pub(crate) const ALL: [Self; 3] = [Self::Time, Self::Number, Self::Lower];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Time => "time",
             Self::Number => "number",
-            Self::Lower => "lower",
+            Self::Lower | Self::AsciiLower => "lower",
         }
     }
 
@@ -45,7 +48,10 @@ impl Cast {
         match self {
             Self::Time => append_integer(term, time::sort_key(json).ok_or(invalid)?)?,
             Self::Number => append_text(term, &number::sort_key(json).ok_or(invalid)?),
-            Self::Lower => append_text(term, &string(json).ok_or(invalid)?.to_ascii_lowercase()),
+            Self::Lower => append_text(term, &to_lowercase(&string(json).ok_or(invalid)?)),
+            Self::AsciiLower => {
+                append_text(term, &string(json).ok_or(invalid)?.to_ascii_lowercase())
+            }
         }
         Ok(())
     }

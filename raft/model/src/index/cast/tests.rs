@@ -87,7 +87,8 @@ fn numbers_and_lowercase_text_are_frozen() {
             &[r#""""#, r#""1,5""#, r#"" 1""#, "1e", "--1", "1e2147483648", "true"],
             None,
         ),
-        (Cast::Lower, &[r#""AnnÉ""#, r#""\u0041NN\u00c9""#], Some("sannÉ\0")),
+        (Cast::AsciiLower, &[r#""AnnÉ""#, r#""\u0041NN\u00c9""#], Some("sannÉ\0")),
+        (Cast::Lower, &[r#""AnnÉ""#, r#""\u0041NN\u00c9""#, r#""anné""#], Some("sanné\0")),
         (Cast::Lower, &["1", "true"], None),
     ] {
         for json in notations {
@@ -197,9 +198,9 @@ proptest! {
     }
 
     #[test]
-    fn text_sorts_as_in_ascii_lowercase(texts in ["[\0_aAZzÉé]{0,3}", "[\0_aAZzÉé]{0,3}"]) {
-        let lowercase = texts.map(|text| text.to_ascii_lowercase());
-        assert_order(Cast::Lower, lowercase, |text| vec![json(text), json(text.to_ascii_uppercase())]);
+    fn text_sorts_as_in_lowercase(texts in ["[\0_aAZzÉé]{0,3}", "[\0_aAZzÉé]{0,3}"]) {
+        let lowercase = texts.map(|text| text.to_lowercase());
+        assert_order(Cast::Lower, lowercase, |text| vec![json(text), json(text.to_uppercase())]);
     }
 
     #[test]

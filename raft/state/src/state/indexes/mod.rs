@@ -9,27 +9,55 @@
 //!   again without clearing anything.
 //! - A ready index lacks no term. If it is unique, no two rows share a term without a null.
 //! - Every term belongs to a definition, so the ID of a removed definition is free.
+//! - At most one index of a name is ready, and it is the one that [serves](Indexes::serving) the name.
 
 pub mod backfill;
+mod catalog;
 pub mod query;
+mod replacement;
 pub(super) mod writes;
 
 use std::sync::Arc;
 
 use hearthdb_io::codec;
-use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::index::{IndexDefinition, IndexLimits};
 pub use hearthdb_model::keys::INDEX_PREFIX;
+use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 use serde::{Deserialize, Serialize};
 
-use crate::command::index::{
-    INDEXES_MAX, IndexStep, IndexViolation, ROW_INDEXES_MAX, STEP_ROWS_MAX,
-};
+use crate::command::index::{IndexStep, IndexViolation, STEP_ROWS_MAX, SharedBackfill};
 use crate::command::key::{Key, KeyRange};
+use crate::command::level::LEVEL_13;
 use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::history::Changes;
+pub use crate::state::indexes::catalog::Indexes;
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
+
+/// An [`IndexStep::StripRows`] ends with the row at which its keys and terms reach this size. It decides
+/// the result of that step, so a change needs a feature level.
+const STRIP_BYTES_MAX: usize = 1 << 20;
+
+/// The size of the next step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepSize {
+    /// For a cluster that serves requests.
+    Small,
+    /// For an idle one. Below feature level 13, it is small too.
+    Large,
+}
+
+impl StepSize {
+    fn rows_max(self) -> usize {
+        match (self, crate::has_small_sizes()) {
+            (Self::Small, false) => STEP_ROWS_MAX,
+            (Self::Large, false) => BULK_PAGE_ROWS_MAX,
+            (Self::Small, true) => 3,
+            (Self::Large, true) => 7,
+        }
+    }
+}
 
 /// The phase of an index. The layout is frozen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +72,7 @@ pub enum Phase {
     /// The index is complete, and refuses the writes that would violate it.
     Ready,
     /// The `rows` violated the index at `revision`, or there are none and the leader gave up.
-    /// Writes do not maintain it.
+    /// Writes do not maintain it. Duplicates are listed in pairs.
     Failed { reason: String, rows: Vec<Key>, revision: u64 },
     /// Writes do not maintain the index, and the leader removes its terms.
     Dropping,
@@ -56,17 +84,25 @@ pub struct Index {
     pub definition: IndexDefinition,
     pub id: IndexId,
     pub phase: Phase,
+    /// The revision at which the phase began, if `::lower` lowers every letter. Otherwise 0.
+    phase_revision: u64,
 }
 
 impl Index {
-    fn decode(name: &[u8], record: &Record) -> Result<Self, String> {
-        let decoded = codec::decode_v2("index", record.inline_value().unwrap_or_default());
-        let (id, phase) = decoded.map_err(|error| error.to_string())?;
-        Ok(Self { definition: String::from_utf8_lossy(name).parse()?, id, phase })
+    /// **Frozen layout.** The ID, the phase and, if `::lower` lowers every letter, its revision.
+    fn decode(internal_name: &str, record: &Record) -> Result<Self, String> {
+        let definition = IndexDefinition::from_internal_name(internal_name)?;
+        let value = record.inline_value().unwrap_or_default();
+        let decoded = match definition.has_unicode_lower() {
+            true => codec::decode_v2("index", value),
+            false => codec::decode_v2("index", value).map(|(id, phase)| (id, phase, 0)),
+        };
+        let (id, phase, phase_revision) = decoded.map_err(|error| error.to_string())?;
+        Ok(Self { definition, id, phase, phase_revision })
     }
 
     fn key(&self) -> Key {
-        [INDEX_PREFIX, self.definition.name()].concat().into()
+        [INDEX_PREFIX, self.definition.internal_name()].concat().into()
     }
 
     fn table(&self) -> KeyRange {
@@ -74,86 +110,80 @@ impl Index {
     }
 }
 
-/// The declared indexes, ordered by name.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Indexes(Vec<Arc<Index>>);
-
-impl Indexes {
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Index>> {
-        self.0.iter()
-    }
-
-    pub fn get(&self, name: &str) -> Option<&Arc<Index>> {
-        self.search(name.as_bytes()).ok().map(|at| &self.0[at])
-    }
-
-    fn search(&self, name: &[u8]) -> Result<usize, usize> {
-        self.0.binary_search_by(|index| index.definition.name().as_bytes().cmp(name))
-    }
-
-    /// Returns the indexes whose prefix matches `key`. None matches an internal key.
-    fn covering(&self, key: &[u8]) -> impl Iterator<Item = &Arc<Index>> {
-        let order = move |it: &Index| it.definition.name().as_bytes().first().cmp(&key.first());
-        let rest = self.0[self.0.partition_point(|index| order(index).is_lt())..].iter();
-        rest.take_while(move |index| order(index).is_eq())
-            .filter(move |index| key.starts_with(index.definition.prefix().as_bytes()))
-    }
-
-    /// Returns the ID for a new index on `prefix`, or the limit that has been reached.
-    fn allocate_id(&self, prefix: &str) -> Result<IndexId, u64> {
-        let prefixes = self.iter().map(|index| index.definition.prefix());
-        let mut tables = prefixes.filter(|other| other.starts_with(prefix)).chain([prefix]);
-        if tables.any(|table| self.covering(table.as_bytes()).count() >= ROW_INDEXES_MAX) {
-            return Err(ROW_INDEXES_MAX as u64);
-        }
-        let is_free = |id: &IndexId| self.iter().all(|index| index.id != *id);
-        (0..INDEXES_MAX).find(is_free).ok_or(INDEXES_MAX.into())
-    }
-}
-
 impl State {
+    /// Returns the limits of indexes at the cluster's feature level.
+    pub fn index_limits(&self) -> IndexLimits {
+        IndexLimits::at(self.feature_level())
+    }
+
+    /// Returns the step that continues a drop.
+    pub fn next_strip(&self, size: StepSize) -> IndexStep {
+        match u16::try_from(size.rows_max()) {
+            Ok(rows) if self.feature_level() >= LEVEL_13 => IndexStep::StripRows(rows),
+            _ => IndexStep::Strip,
+        }
+    }
+
     /// Updates [`State::indexes`] if `key` is a definition. `record` is `None` for a removal.
     pub(crate) fn track_index_definition(&mut self, key: &[u8], record: Option<&Record>) {
         let Some(name) = key.strip_prefix(INDEX_PREFIX.as_bytes()) else { return };
+        let name = String::from_utf8_lossy(name);
         let indexes = Arc::make_mut(&mut self.indexes);
-        let (Ok(at) | Err(at)) = indexes.search(name).inspect(|at| drop(indexes.0.remove(*at)));
-        match record.map(|record| Index::decode(name, record)) {
-            Some(Ok(index)) => indexes.0.insert(at, Arc::new(index)),
+        indexes.remove(&name);
+        match record.map(|record| Index::decode(&name, record)) {
+            Some(Ok(index)) => indexes.insert(Arc::new(index)),
             Some(Err(error)) => tracing::error!(error, "cannot decode the definition of an index"),
             None => {}
         }
     }
 
     pub(super) fn create_index(&mut self, changes: &mut Changes, name: &str) -> Reply {
-        if let Some(index) = self.indexes.get(name).cloned() {
-            let should_restart = match &index.phase {
-                Phase::Building { .. } | Phase::Ready => false,
-                Phase::Failed { rows, revision, .. } => {
-                    let is_unchanged =
-                        |row| self.is_unchanged(&KeyRange::single(row), *revision, 1);
-                    rows.is_empty() || !rows.iter().all(is_unchanged)
-                }
-                Phase::Dropping => true,
-            };
-            if should_restart {
-                self.set_phase(changes, &index, &self.first_phase(&index.definition));
-            }
-            return Reply::Written { created: index.phase == Phase::Dropping };
-        }
         // The leader has checked the name.
         let Ok(definition) = name.parse::<IndexDefinition>() else {
             return Reply::PreconditionFailed { current: None };
         };
-        match self.indexes.allocate_id(definition.prefix()) {
+        let has_old_rule = self.feature_level() < LEVEL_13
+            || self.indexes.get(name).is_some_and(|index| index.phase != Phase::Dropping);
+        self.declare_index(
+            changes,
+            if has_old_rule { definition.with_ascii_lower() } else { definition },
+        )
+    }
+
+    fn declare_index(&mut self, changes: &mut Changes, definition: IndexDefinition) -> Reply {
+        if let Some(index) = self.indexes.get(definition.internal_name()).cloned() {
+            if self.should_restart(&index) {
+                self.set_phase(changes, &index, &self.first_phase(&index.definition));
+            }
+            return Reply::Written { created: index.phase == Phase::Dropping };
+        }
+        match self.indexes.allocate_id(definition.name(), definition.prefix(), self.index_limits())
+        {
             Ok(id) => {
-                let index = Index { phase: self.first_phase(&definition), definition, id };
+                let phase = self.first_phase(&definition);
+                let index = Index { definition, id, phase, phase_revision: 0 };
                 self.set_phase(changes, &index, &index.phase);
                 Reply::Written { created: true }
             }
             Err(limit) => {
-                let violation = IndexViolation::TooManyIndexes { index: name.to_owned(), limit };
-                Reply::IndexViolated(Box::new(violation))
+                let (index, limit) = (definition.to_string(), limit as u64);
+                Reply::IndexViolated(Box::new(IndexViolation::TooManyIndexes { index, limit }))
             }
+        }
+    }
+
+    /// Returns whether a declaration builds `index` again.
+    fn should_restart(&self, index: &Index) -> bool {
+        match &index.phase {
+            Phase::Building { .. } | Phase::Ready => false,
+            Phase::Failed { reason, rows, revision } => {
+                let is_unchanged = |row| self.is_unchanged(&KeyRange::single(row), *revision, 1);
+                // The text of a `TermError` is frozen.
+                let is_limit_raised =
+                    reason.ends_with("the limit is 512") && self.feature_level() >= LEVEL_13;
+                rows.is_empty() || is_limit_raised || !rows.iter().all(is_unchanged)
+            }
+            Phase::Dropping => true,
         }
     }
 
@@ -166,46 +196,58 @@ impl State {
     }
 
     pub(super) fn drop_index(&mut self, changes: &mut Changes, name: &str) -> Reply {
-        let Some(index) = self.indexes.get(name).cloned() else {
-            return Reply::Deleted { existed: false };
-        };
-        self.set_phase(changes, &index, &Phase::Dropping);
-        self.strip_index(&index);
-        Reply::Deleted { existed: true }
+        let named = self.indexes.named(name).to_vec();
+        for index in &named {
+            self.set_phase(changes, index, &Phase::Dropping);
+            self.strip_index(index, StepSize::Small.rows_max(), usize::MAX);
+        }
+        Reply::Deleted { existed: !named.is_empty() }
     }
 
     pub(super) fn advance_index(
         &mut self,
         changes: &mut Changes,
-        name: &str,
+        internal_name: &str,
         step: IndexStep,
     ) -> Reply {
         let outdated = Reply::PreconditionFailed { current: None };
-        let Some(index) = self.indexes.get(name).cloned() else { return outdated };
-        match (index.phase.clone(), step) {
-            // An import gives its rows old revisions, but it also compacts the history.
-            (Phase::Building { since_revision, cursor }, IndexStep::Backfill(backfill))
-                if backfill.start == cursor
-                    && backfill.revision >= since_revision.max(self.compacted_revision()) =>
-            {
-                let phase = self.apply_backfill(&index, since_revision, backfill);
-                self.set_phase(changes, &index, &phase);
+        let Some(index) = self.indexes.get(internal_name).cloned() else { return outdated };
+        match (&index.phase, step) {
+            (_, IndexStep::Backfill(backfill)) => {
+                return self
+                    .apply_backfill(changes, SharedBackfill::of_one(internal_name, backfill));
+            }
+            (_, IndexStep::SharedBackfill(backfill)) => {
+                return self.apply_backfill(changes, backfill);
             }
             (Phase::Building { .. }, IndexStep::Fail(reason)) => {
                 let phase = Phase::Failed { reason, rows: Vec::new(), revision: self.revision };
                 self.set_phase(changes, &index, &phase);
             }
-            (Phase::Dropping, IndexStep::Strip) => self.strip_index(&index),
+            (Phase::Dropping, IndexStep::Strip) => {
+                self.strip_index(&index, StepSize::Small.rows_max(), usize::MAX);
+            }
+            (Phase::Dropping, IndexStep::StripRows(rows)) => {
+                self.strip_index(&index, rows.into(), STRIP_BYTES_MAX);
+            }
+            (_, IndexStep::Replace) => {
+                let definition = self.due_replacement(&index);
+                return definition.map_or(outdated, |it| self.declare_index(changes, it));
+            }
             _ => return outdated,
         }
         Reply::Written { created: false }
     }
 
     /// Removes the first entries of `index`, and its definition if none is left.
-    fn strip_index(&mut self, index: &Index) {
-        let entries = self.index_tree(index.id).iter().take(step_rows_max());
-        for record in Vec::from_iter(entries.cloned()) {
-            self.set_terms(record.key(), &record.terms_with(index.id, None));
+    fn strip_index(&mut self, index: &Index, rows_max: usize, bytes_max: usize) {
+        let mut bytes = 0;
+        for record in Vec::from_iter(self.index_tree(index.id).iter().take(rows_max).cloned()) {
+            self.replace_terms(&record, &record.terms_with(index.id, None));
+            bytes += record.key().len() + record.encoded_terms().len();
+            if bytes >= bytes_max {
+                break;
+            }
         }
         if self.index_tree(index.id).is_empty() {
             self.set_internal(index.key(), None);
@@ -213,15 +255,18 @@ impl State {
     }
 
     fn set_phase(&mut self, changes: &mut Changes, index: &Index, phase: &Phase) {
-        match codec::encode_v2("index", &(index.id, phase)) {
+        let encoded = match index.definition.has_unicode_lower() {
+            true => codec::encode_v2("index", &(index.id, phase, self.revision)),
+            false => codec::encode_v2("index", &(index.id, phase)),
+        };
+        match encoded {
             Ok(value) => self.set_internal(index.key(), Some(&value)),
             Err(error) => changes.error = Some(error.into()),
         }
+        if *phase == Phase::Ready {
+            self.retire_replaced(changes, index);
+        }
     }
-}
-
-fn step_rows_max() -> usize {
-    if crate::has_small_sizes() { 3 } else { STEP_ROWS_MAX }
 }
 
 /// Returns whether `key` can be a row of a table. Positions are text, so other keys are not indexed.

@@ -52,23 +52,24 @@ impl Indexes {
             |index: &Index| matches!(index.phase, Phase::Building { .. } | Phase::Ready);
         self.covering(key).filter(move |index| is_active(index) && is_row(key))
     }
+}
 
+impl State {
     /// Returns the terms of a row with this `value`, and adds the row to `written`.
-    pub(crate) fn terms(&self, key: &Key, value: &[u8], written: &mut IndexedRows) -> Terms {
-        if self.0.is_empty() {
+    pub(crate) fn derive_terms(&self, key: &Key, value: &[u8], written: &mut IndexedRows) -> Terms {
+        if self.indexes.iter().len() == 0 {
             return Terms::default();
         }
-        let terms = self.maintained(key).filter_map(|index| {
-            let term = index.definition.term(value);
+        let limits = self.index_limits();
+        let terms = self.indexes.maintained(key).filter_map(|index| {
+            let term = index.definition.term_within(value, limits);
             let error = term.as_ref().err().copied();
             written.insert((index.id, key.clone()), (Arc::clone(index), error));
             Some((index.id, term.ok()??))
         });
         terms.collect()
     }
-}
 
-impl State {
     /// Checks the rows that the current command has written, and fails the builds that they violate.
     ///
     /// # Errors
@@ -97,11 +98,23 @@ impl State {
     }
 
     /// Looks for another row with the term of `key`, if `index` forbids that.
-    pub(super) fn find_duplicate(&self, index: &Index, key: &Key) -> Option<Conflict> {
+    fn find_duplicate(&self, index: &Index, key: &Key) -> Option<Conflict> {
         if !index.definition.is_unique() {
             return None;
         }
-        let term = self.get(key)?.term(index.id).filter(|term| !has_null(term))?;
+        self.find_duplicate_term(index, key, self.get(key)?.term(index.id)?)
+    }
+
+    /// Like [`State::find_duplicate`], given that `key` has this `term`.
+    pub(super) fn find_duplicate_term(
+        &self,
+        index: &Index,
+        key: &Key,
+        term: &[u8],
+    ) -> Option<Conflict> {
+        if !index.definition.is_unique() || has_null(term) {
+            return None;
+        }
         // Equal terms are adjacent, so the first other row decides. An end would take a second search.
         let mut rows = self.index_tree(index.id).range(&KeyRange { start: term.into(), end: None });
         let other = rows.find(|other| other.key() != &**key)?;

@@ -6,7 +6,7 @@ use super::ranges::{compare, delete_range, set};
 use super::*;
 use crate::command::accounts::{Accounts, Permission, User};
 use crate::command::context::Fence;
-use crate::command::index::{Backfill, IndexStep};
+use crate::command::index::{Backfill, IndexStep, SharedBackfill};
 use crate::command::key::KeyRange;
 use crate::command::op::{AddOptions, Attachment};
 use crate::command::principal::{Grant, Principal};
@@ -90,6 +90,13 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
     let advance = |step| Op::AdvanceIndex { name: "a:by:b".into(), step };
     let rows = vec![("a".into(), Ok("t".into())), ("a".into(), Err("e".into()))];
     let backfill = Backfill { revision: 258, start: "a".into(), end: Some("b".into()), rows };
+    let shared = SharedBackfill {
+        indexes: ["b", "c", "d"].map(|field| format!("a:by:{field}")).into(),
+        revision: 258,
+        start: "a".into(),
+        end: Some("b".into()),
+        rows: vec![("a".into(), vec![Some(Ok("t".into())), None, Some(Err("e".into()))])],
+    };
     vec![
         ("put", put("a/b", b"\0\xff")),
         ("delete", Op::delete("a")),
@@ -164,6 +171,9 @@ pub(crate) fn sample_ops() -> Vec<(&'static str, Op)> {
         ("hold history", Op::HoldHistory { ttl_ms: 258 }),
         ("set wall clock", Op::SetWallClock { offset_ms: -258, jumped_after_ms: Some(259) }),
         ("strip index", advance(IndexStep::Strip)),
+        ("backfill indexes", advance(IndexStep::SharedBackfill(shared))),
+        ("strip rows of index", advance(IndexStep::StripRows(258))),
+        ("replace index", advance(IndexStep::Replace)),
         (
             "txn with unchanged index",
             txn(vec![index_unchanged("a:by:b", KeyRange::prefix("a"), 258, 3)], vec![], vec![]),

@@ -17,12 +17,14 @@ use crate::command::op::Attachment;
 use crate::command::principal::{Grant, Principal};
 use crate::mvcc::range::RangeRequest;
 use crate::state::indexes::query::IndexState;
+use crate::state::indexes::{Phase, StepSize};
 use crate::state::memory_growth::growth_bytes;
 use crate::testing::indexes::compare_with_rebuild;
 use crate::testing::seed::seed;
 
 const UNIQUE: &str = "t/:unique:a";
-const NAMES: [&str; 3] = [UNIQUE, "t/:by:b,a", "t/1:unique:b,a"];
+const LOWER: &str = "t/:unique:c::lower";
+const NAMES: [&str; 4] = [UNIQUE, "t/:by:b,a", "t/1:unique:b,a", LOWER];
 
 fn create(name: &str) -> Op {
     Op::CreateIndex { name: name.into() }
@@ -46,19 +48,54 @@ pub(super) fn index_unchanged(name: &str, range: KeyRange, revision: u64, count:
     Condition { key: range.start, predicate }
 }
 
-/// Returns what the leader would propose.
-fn next_step(state: &State, name: &str) -> Op {
-    let step = state.next_row_batch(name).map_or(IndexStep::Strip, |batch| {
+/// Returns what the leader would propose for the index with the internal `name`.
+fn step_of_size(state: &State, name: &str, size: StepSize) -> Op {
+    let is_due = state.indexes.get(name).is_some_and(|it| state.due_replacement(it).is_some());
+    let other = if is_due { IndexStep::Replace } else { state.next_strip(size) };
+    let step = state.next_row_batch(name, size).map_or(other, |batch| {
         let values = Vec::from_iter(batch.records.iter().map(|it| it.read_uncached().unwrap()));
-        IndexStep::Backfill(batch.into_backfill(&values).0)
+        batch.into_step(&values).0
     });
-    Op::AdvanceIndex { name: name.into(), step }
+    let op = Op::AdvanceIndex { name: name.into(), step };
+    assert!(plain(&op).check().unwrap().0 <= state.feature_level().max(11));
+    op
+}
+
+fn next_step(state: &State, name: &str) -> Op {
+    step_of_size(state, name, StepSize::Small)
+}
+
+fn internal_names(state: &State) -> Vec<String> {
+    state.indexes.iter().map(|index| index.definition.internal_name().to_owned()).collect()
+}
+
+/// Takes steps until no index can advance. Returns their number.
+fn finish_all(state: &mut State, size: StepSize) -> usize {
+    let advance = |state: &mut State, name: &str| {
+        matches!(apply_next(state, step_of_size(state, name, size)), Reply::Written { .. })
+    };
+    let mut steps = 0;
+    while internal_names(state).iter().any(|name| advance(state, name)) {
+        steps += 1;
+        check(state);
+    }
+    steps
 }
 
 fn finish(state: &mut State, name: &str) -> Option<IndexState> {
-    while apply_next(state, next_step(state, name)) == UPDATED {}
-    check(state);
+    finish_all(state, StepSize::Small);
     state.index_status(name).map(|status| status.state)
+}
+
+fn at_level(level: u16, ops: impl IntoIterator<Item = Op>) -> State {
+    let mut state = State::default();
+    set_level(&mut state, level);
+    ops.into_iter().for_each(|op| drop(apply_next(&mut state, op)));
+    state
+}
+
+fn named_row(key: &str, c: &str) -> Op {
+    put(key, format!(r#"{{"c":"{c}"}}"#).as_bytes())
 }
 
 fn check(state: &State) -> usize {
@@ -71,12 +108,13 @@ fn random_key(rng: &mut StdRng) -> String {
 
 fn random_value(rng: &mut StdRng) -> Vec<u8> {
     let (a, b) = (rng.random_range(0..20), rng.random_range(0..3));
+    let c = format!("{}{}", ["é", "É", "E"].choose(rng).unwrap(), rng.random_range(0..12));
     match rng.random_range(0..30) {
         0 => json("1.5"),
         1..3 => "7".into(),
         3..8 => format!(r#"{{"b":{b}}}"#).into(),
         8..16 => format!(r#"{{"a":{a},"b":{b:600}}}"#).into(),
-        _ => format!(r#"{{"a":{a},"b":{b}}}"#).into(),
+        _ => format!(r#"{{"a":{a},"b":{b},"c":"{c}"}}"#).into(),
     }
 }
 
@@ -109,7 +147,11 @@ fn random_op(rng: &mut StdRng, state: &State, earlier: &State) -> Op {
         }
         51..55 => drop_index(name),
         55..67 => create(name),
-        _ => next_step(earlier, name),
+        _ => {
+            let (names, size) =
+                (internal_names(earlier), [StepSize::Small, StepSize::Large].choose(rng));
+            step_of_size(earlier, names.choose(rng).map_or(*name, String::as_str), *size.unwrap())
+        }
     }
 }
 
@@ -117,7 +159,12 @@ fn random_op(rng: &mut StdRng, state: &State, earlier: &State) -> Op {
 fn indexes_equal_a_rebuild_and_validate_like_a_second_read() {
     let rng = &mut StdRng::seed_from_u64(seed());
     let (mut state, mut views, mut entries) = (State::default(), Vec::new(), 0);
-    for _ in 0..2000 {
+    for round in 0..2400 {
+        if round % 400 == 0 {
+            (state, views) = (at_level(12, []), Vec::new());
+        } else if round % 400 == 150 {
+            set_level(&mut state, 13);
+        }
         views.truncate(5);
         views.insert(0, state.clone());
         let (before, earlier) = (&views[0], views.choose(rng).unwrap());
@@ -128,11 +175,14 @@ fn indexes_equal_a_rebuild_and_validate_like_a_second_read() {
         entries += check(&state);
         let derived = |it: State| (it.indexes, it.index_trees, it.memory_bytes);
         assert_eq!(derived(state.clone()), derived(rebuild(&state)));
-        let declared: u64 = state.index_statuses().iter().map(|status| status.entries).sum();
+        let declared: u64 = state.indexes.iter().map(|index| state.status_of(index).entries).sum();
+        for index in state.indexes.iter().filter(|index| index.phase == Phase::Ready) {
+            assert_eq!(state.indexes.serving(index.definition.name()), Some(index));
+        }
         assert_eq!(declared, state.keys.iter().flat_map(|it| it.terms()).count() as u64);
 
         let range = KeyRange::prefix(["", "1", "2", "10", "11"].choose(rng).unwrap());
-        let (name, request) = (NAMES.choose(rng).unwrap(), RangeRequest::new(range.clone()));
+        let (name, request) = (NAMES[..3].choose(rng).unwrap(), RangeRequest::new(range.clone()));
         let read = |state: &State| {
             let rows = state.index_range(name, &request)?.records.into_iter();
             Some(Vec::from_iter(rows.map(|(position, it)| (position, it.hash_without_terms()))))
@@ -252,14 +302,149 @@ fn memory_quota_counts_terms() {
 }
 
 #[test]
-fn number_of_indexes_is_limited() {
-    let tables = (0..248).map(|n| format!("{n}/:by:a"));
-    let names = (0..8).map(|n| format!("t/:by:{n}")).chain(tables);
-    let mut state = state_after(names.map(|name| create(&name)));
-    for (name, limit) in [("t/:by:a", 8), ("t:by:a", 8), ("t/1:by:a", 8), ("u/:by:a", 256)] {
-        let violation = IndexViolation::TooManyIndexes { index: name.into(), limit };
-        assert_eq!(apply_next(&mut state, create(name)), Reply::IndexViolated(violation.into()));
+fn each_level_has_its_limits() {
+    for (level, row_max, cluster_max, term_max) in [(12, 8, 256, 512), (13, 32, 4096, 2700)] {
+        let tables = (row_max..cluster_max).map(|n| format!("u{n}/:by:a"));
+        let names = (1..row_max).map(|n| format!("t/:by:{n}")).chain([UNIQUE.into()]).chain(tables);
+        let mut state = at_level(level, names.map(|name| create(&name)));
+        for (name, limit) in [
+            ("t/:by:a", row_max),
+            ("t:by:a", row_max),
+            ("t/1:by:a", row_max),
+            ("v/:by:a", cluster_max),
+        ] {
+            let violation = IndexViolation::TooManyIndexes { index: name.into(), limit };
+            assert_eq!(
+                apply_next(&mut state, create(name)),
+                Reply::IndexViolated(violation.into())
+            );
+        }
+        let text = |term_bytes: usize| format!("{:?}", "x".repeat(term_bytes - 2));
+        assert_matches!(apply_next(&mut state, row("t/1", &text(term_max))), Reply::Written { .. });
+        assert_matches!(
+            apply_next(&mut state, row("t/1", &text(term_max + 1))),
+            Reply::IndexViolated(_)
+        );
+        // The first indexes have IDs of one byte, however many there are.
+        apply_next(&mut state, row("t/1", "1"));
+        assert_eq!(state.get("t/1").unwrap().encoded_terms().len(), 4);
     }
+}
+
+#[test]
+fn build_that_failed_at_the_old_limit_restarts_after_the_upgrade() {
+    let mut state = at_level(12, [row("t/1", &format!("{:?}", "x".repeat(600))), create(UNIQUE)]);
+    assert_matches!(finish(&mut state, UNIQUE), Some(IndexState::Failed(_)));
+    set_level(&mut state, 13);
+    apply_next(&mut state, create(UNIQUE));
+    assert_eq!(finish(&mut state, UNIQUE), Some(IndexState::Ready));
+}
+
+#[test]
+fn write_maintains_exactly_the_indexes_whose_prefix_matches() {
+    let prefixes = ["a", "a/", "a/b", "a/b/", "a/c", "a:", "ab", "b", "é"];
+    let state = at_level(13, prefixes.map(|prefix| create(&format!("{prefix}:by:a"))));
+    for key in ["", "a", "a/a", "a/b/1", "a/bb", "a/d", "a:by:a", "aa", "abc", "c", "è", "éa"] {
+        let found = state.indexes.maintained(key.as_bytes()).map(|it| it.definition.prefix());
+        let expected = prefixes.into_iter().filter(|prefix| key.starts_with(prefix)).rev();
+        assert_eq!(Vec::from_iter(found), Vec::from_iter(expected), "{key}");
+    }
+}
+
+#[test]
+fn builds_of_a_table_share_one_pass_and_fail_alone() {
+    let json = |n: u32| format!(r#"{{"a":{n},"b":{},"d":{n}}}"#, n.min(60));
+    let rows = (10..80).map(|n| put(&format!("t/{n}"), json(n).as_bytes()));
+    let mut state = at_level(13, rows.chain([create(UNIQUE)]));
+    apply_next(&mut state, step_of_size(&state, UNIQUE, StepSize::Large));
+    for name in ["t/:unique:b", "t/:by:d,a"] {
+        apply_next(&mut state, create(name));
+    }
+    // The later two catch up in one step, and all three take the other nine together.
+    assert_eq!(finish_all(&mut state, StepSize::Large), 10);
+    let is_ready = state.index_statuses().into_iter().map(|it| it.state == IndexState::Ready);
+    assert_eq!(Vec::from_iter(is_ready), [true, true, false]);
+    apply_next(&mut state, drop_index(UNIQUE));
+    assert_eq!(finish_all(&mut state, StepSize::Large), 10);
+}
+
+#[test]
+fn step_ends_once_its_terms_are_large() {
+    let fields = Vec::from_iter((0..32).map(|n| format!("t/:by:a,{n}")));
+    let rows = (0..7).map(|n| row(&format!("t/{n}"), &format!("{:?}", "x".repeat(2600))));
+    let mut state = at_level(13, rows.chain(fields.iter().map(|name| create(name))));
+    let mut batch = state.next_row_batch(&fields[0], StepSize::Large).unwrap();
+    // Tests have short steps, so this one has its rows several times.
+    batch.records = [&batch.records[..]; 3].concat();
+    let values = Vec::from_iter(batch.records.iter().map(|it| it.read_uncached().unwrap()));
+    let (step, _) = batch.into_step(&values);
+    assert_matches!(&step, IndexStep::SharedBackfill(it) if it.rows.len() == 13 && it.end == Some("t/6".into()));
+    apply_next(&mut state, Op::AdvanceIndex { name: fields[0].clone(), step });
+    assert_eq!(finish(&mut state, &fields[31]), Some(IndexState::Ready));
+}
+
+#[test]
+fn lower_keeps_its_old_rule_until_the_replacement_is_ready() {
+    let names =
+        [("t/1", "émile"), ("t/2", "Émile"), ("t/3", "иван"), ("t/4", "ИВАН"), ("t/5", "Zoë")];
+    let rows = names.map(|(key, name)| named_row(key, name));
+    let mut state = at_level(12, [create(LOWER)].into_iter().chain(rows));
+    assert_eq!((finish_all(&mut state, StepSize::Large), check(&state)), (0, 5));
+
+    set_level(&mut state, 13);
+    apply_next(&mut state, create(LOWER));
+    finish_all(&mut state, StepSize::Large);
+    let status = state.index_status(LOWER).unwrap();
+    assert_eq!((status.state, status.definition.internal_name()), (IndexState::Ready, LOWER));
+    let pairs = r#""t/1" and "t/2", "t/3" and "t/4". Change"#;
+    assert_matches!(status.replacement.unwrap().state, IndexState::Failed(it) if it.contains(pairs));
+    assert_matches!(apply_next(&mut state, named_row("t/6", "ZOë")), Reply::IndexViolated(_));
+    let old_query = |state: &State, term, count| {
+        index_unchanged(LOWER, KeyRange::prefix(term), state.revision, count)
+    };
+
+    apply_next(&mut state, txn_of(["t/1", "t/3"].map(txn_delete)));
+    let read_before = old_query(&state, "sÉmile\0", 1);
+    finish_all(&mut state, StepSize::Small);
+    assert_eq!(internal_names(&state), [format!("{LOWER}::unicode")]);
+    assert_eq!((check(&state), state.index_status(LOWER).unwrap().replacement), (3, None));
+    let duplicate = Reply::IndexViolated(IndexViolation::Duplicate { index: LOWER.into() }.into());
+    assert_eq!(apply_next(&mut state, named_row("t/6", "émile")), duplicate);
+
+    // A client of 0.7.0 still lowers only ASCII letters.
+    apply_next(&mut state, named_row("t/6", "Þór"));
+    assert!(!holds(&state, read_before));
+    for (term, count) in [("sÉmile\0", 1), ("sÞ", 1), ("sИВ", 1), ("s@", 0), ("s", 4)] {
+        assert!(holds(&state, old_query(&state, term, count)), "{term}");
+    }
+}
+
+#[test]
+fn drop_removes_an_index_with_its_replacement() {
+    let before = at_level(12, (0..20).map(|n| named_row(&format!("t/{n}"), &format!("É{n}"))));
+    let mut state = before.clone();
+    apply_next(&mut state, create(LOWER));
+    finish(&mut state, LOWER);
+    set_level(&mut state, 13);
+    for name in [LOWER, &format!("{LOWER}::unicode")] {
+        apply_next(&mut state, next_step(&state, name));
+    }
+    assert_eq!(state.index_status(LOWER).unwrap().replacement.unwrap().rows_done, 3);
+    apply_next(&mut state, drop_index(LOWER));
+    let mut declared_again = state.clone();
+    assert_eq!((finish(&mut state, LOWER), state.hash), (None, before.hash));
+
+    apply_next(&mut declared_again, create(LOWER));
+    assert_eq!(finish(&mut declared_again, LOWER), Some(IndexState::Ready));
+    assert_eq!(internal_names(&declared_again), [format!("{LOWER}::unicode")]);
+}
+
+#[test]
+fn newer_rule_needs_its_level_and_cannot_be_declared_by_name() {
+    let name = format!("{LOWER}::unicode");
+    let read = txn(vec![index_unchanged(&name, KeyRange::all(), 0, 0)], vec![], vec![]);
+    assert_eq!(plain(&read).check().unwrap().0, 13);
+    assert!(plain(&create(&name)).check().is_err() && plain(&drop_index(&name)).check().is_err());
 }
 
 #[test]

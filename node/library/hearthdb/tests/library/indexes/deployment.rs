@@ -86,12 +86,12 @@ async fn a_failed_build_lists_its_violations_together() -> Result<()> {
     let duplicate = |name: u64| coded(format!("{:04}", name - 1000));
     write(&store, |tx| (1000..2000).for_each(|it| _ = tx.put(TICKETS.key(it), &duplicate(it))))
         .await?;
-    store.put(TICKETS.key(2000), &coded("x".repeat(600))).await?;
+    store.put(TICKETS.key(2000), &coded("x".repeat(2700))).await?;
 
     release();
     let error = cluster.restart(0).await.unwrap_err().to_string();
     assert!(error.contains("(1001 in all, 100 listed below)"), "{error}");
-    assert!(error.contains(r#"2000" cannot be indexed: the indexed fields take 602 bytes"#));
+    assert!(error.contains(r#"2000" cannot be indexed: the indexed fields take 2702 bytes"#));
     let pair = format!("{:?} has the same value as {:?}", TICKETS.key(1098), TICKETS.key(98));
     assert!(error.contains(&pair), "{error}");
 

@@ -26,11 +26,11 @@ async fn a_refused_write_changes_nothing() {
             assert!(error.is_duplicate(BY_CODE) && !error.is_duplicate(BY_BUYER), "{error}");
             assert_fails(result, Code::Duplicate, "tickets/:unique:code");
         }
-        assert_fails(set(["C", &"x".repeat(600)]).await, Code::InvalidBody, "512");
+        assert_fails(set(["C", &"x".repeat(2700)]).await, Code::InvalidBody, "2700");
         let float = store.put(JSON.key(2), &json!({"code": 1.5})).await;
         assert_fails(float, Code::InvalidBody, "tickets/:unique:code");
         assert_eq!(store.list(BY_CODE).range("A"..="B").names().await?, [1, 0]);
-        assert_eq!(store.list(BY_CODE.equal("x".repeat(600))).first().await?, None);
+        assert_eq!(store.list(BY_CODE.equal("x".repeat(2700))).first().await?, None);
 
         let undeclared = store.list(TICKETS.index::<i64>(&["seat"])).await;
         assert_fails(undeclared, Code::IndexUnavailable, "App::index");
