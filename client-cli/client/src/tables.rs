@@ -1,14 +1,21 @@
 //! Tables whose types are not known in advance: `/v1/tables`. A program that knows them should use the
 //! typed [`store`](crate::store).
 
+use std::borrow::Cow;
+
 pub use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation};
+use hearthdb_api::encoding::Base64;
 use hearthdb_api::tables::{CheckRequest, CheckResponse};
 pub use hearthdb_api::tables::{
     KeyColumn, KeyType, RowDraft, RowItem, RowPage, RowVerdict, TableIndex, TableList, TableSummary,
 };
 use hyper::Method;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::value::RawValue;
 
 use crate::client::{Call, Client};
+use crate::connection::HttpResponse;
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::{Query, resource_path};
@@ -37,6 +44,72 @@ pub struct RowQuery {
     pub revision: Option<u64>,
     /// Read consistency.
     pub consistency: Consistency,
+}
+
+/// A page whose rows are not decoded yet, so that the next one can be requested first.
+#[derive(Debug)]
+pub struct RawRowPage {
+    /// The value of [`RowQuery::after`] for the next page, or `None` on the last.
+    pub next: Option<String>,
+    response: HttpResponse,
+}
+
+/// A row that borrows from its page.
+#[derive(Debug, Deserialize)]
+pub struct RawRow<'a> {
+    /// The stored key. Bytes that are not UTF-8 are replaced.
+    #[serde(borrow)]
+    pub key: Cow<'a, str>,
+    primary_key: Option<IgnoredAny>,
+    #[serde(borrow)]
+    row: Option<&'a RawValue>,
+    value: Option<Base64<Vec<u8>>>,
+}
+
+impl RawRow<'_> {
+    /// Returns whether the key has the types of the table's primary key.
+    pub fn has_primary_key(&self) -> bool {
+        self.primary_key.is_some()
+    }
+
+    /// Returns the stored value, which need not be JSON.
+    pub fn value(&self) -> &[u8] {
+        match (self.row, &self.value) {
+            (Some(json), _) => json.get().as_bytes(),
+            (None, Some(bytes)) => &bytes.0,
+            (None, None) => b"null",
+        }
+    }
+}
+
+impl RawRowPage {
+    /// A node writes `next` after the rows. [`Self::rows`] verifies the result.
+    fn new(response: HttpResponse) -> Result<Self, Error> {
+        const MEMBER: &[u8] = b"\"next\":";
+        let body = &response.body;
+        let position = body.windows(MEMBER.len()).rposition(|window| window == MEMBER);
+        let rest = position.map_or(&b"null"[..], |position| &body[position + MEMBER.len()..]);
+        let next = Option::<String>::deserialize(&mut serde_json::Deserializer::from_slice(rest));
+        let next =
+            next.map_err(|error| response.protocol_error(format!("invalid next: {error}")))?;
+        Ok(Self { next, response })
+    }
+
+    /// Decodes the rows.
+    pub fn rows(&self) -> Result<Vec<RawRow<'_>>, Error> {
+        #[derive(Deserialize)]
+        struct Page<'a> {
+            #[serde(borrow)]
+            items: Vec<RawRow<'a>>,
+            next: Option<String>,
+        }
+        let reason = match serde_json::from_slice::<Page<'_>>(&self.response.body) {
+            Ok(page) if page.next == self.next => return Ok(page.items),
+            Ok(_) => "next does not follow the rows".to_owned(),
+            Err(error) => format!("invalid response body: {error}"),
+        };
+        Err(self.response.protocol_error(reason))
+    }
 }
 
 impl Client {
@@ -68,16 +141,25 @@ impl Client {
     /// Returns a page of the table with this `prefix`. Fails with `not_found` if there is no such table
     /// or index, and with `invalid_parameter` if a value has the wrong type.
     pub async fn table_rows(&self, prefix: &str, rows: &RowQuery) -> Result<RowPage, Error> {
-        let query = Query::new(resource_path(TABLES, "table", prefix)?)
-            .with_optional("index", rows.index.as_ref());
-        let query = rows.equal.iter().fold(query, |query, value| query.with("equal", value));
-        let query = query
-            .with_optional("start", rows.start.as_ref())
-            .with_optional("end", rows.end.as_ref())
-            .with_optional("after", rows.after.as_ref())
-            .with_optional("limit", rows.limit)
-            .with_flag("reverse", rows.reverse)
-            .with_optional("revision", rows.revision);
-        self.read(rows.consistency.add_to_query(query).finish()).await
+        self.read(rows_path(prefix, rows)?).await
     }
+
+    /// Like [`Client::table_rows`], for a reader of many pages.
+    pub async fn raw_table_rows(&self, prefix: &str, rows: &RowQuery) -> Result<RawRowPage, Error> {
+        RawRowPage::new(self.call(Call::get(RequestKind::Read, rows_path(prefix, rows)?)).await?)
+    }
+}
+
+fn rows_path(prefix: &str, rows: &RowQuery) -> Result<String, Error> {
+    let query = Query::new(resource_path(TABLES, "table", prefix)?)
+        .with_optional("index", rows.index.as_ref());
+    let query = rows.equal.iter().fold(query, |query, value| query.with("equal", value));
+    let query = query
+        .with_optional("start", rows.start.as_ref())
+        .with_optional("end", rows.end.as_ref())
+        .with_optional("after", rows.after.as_ref())
+        .with_optional("limit", rows.limit)
+        .with_flag("reverse", rows.reverse)
+        .with_optional("revision", rows.revision);
+    Ok(rows.consistency.add_to_query(query).finish())
 }

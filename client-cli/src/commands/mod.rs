@@ -90,7 +90,7 @@ pub enum Command {
     Kv(kv::Kv),
     /// Stream changes to keys as they happen (same as `kv watch`)
     Watch(kv::watch::Watch),
-    /// Run a read-only SQLite query on the tables, the age lists and the keys
+    /// Run a read-only SQL query on the tables, the age lists and the keys
     Sql(sql::Sql),
     /// Look up, change, import and export the rows of tables
     #[command(subcommand)]

@@ -1,15 +1,18 @@
 //! Stored data as several commands read and print it. Nothing here depends on a command.
 //!
-//! Rows leave in three steps: a [`snapshot`] supplies stored keys, [`flat`] turns them into [`rows`]
-//! of cells, and a [`printer`] writes those.
+//! A [`snapshot`] supplies stored keys, and [`flat`] turns them into [`rows`] of cells. For people, a
+//! [`printer`] writes those. For an export or SQL, [`stage`] encodes a whole table into a file.
 
 pub(crate) mod backup;
+pub(crate) mod column;
+pub(crate) mod csv;
 pub(crate) mod export_format;
 pub(crate) mod flat;
 pub(crate) mod moment;
 pub(crate) mod printer;
 pub(crate) mod rows;
 pub(crate) mod snapshot;
+pub(crate) mod stage;
 pub(crate) mod tables;
 pub(crate) mod time;
 

@@ -1,6 +1,9 @@
 //! Prints rows whose columns are known only at run time.
 
-use super::rows::{Cell, make_unique};
+use std::borrow::Cow;
+
+use super::csv;
+use super::rows::{Cell, make_unique, push_json_object};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
 
@@ -14,7 +17,7 @@ const WIDTH_MAX: usize = 60;
 pub(crate) enum Layout {
     /// Aligned columns below a header.
     Table,
-    /// RFC 4180 with a header. As PostgreSQL expects, only null is an empty field without quotes.
+    /// CSV with a header, for a spreadsheet.
     Csv,
     /// One object on each line, without the absent cells.
     Json,
@@ -44,12 +47,6 @@ impl Printer {
         if layout != Layout::Table {
             make_unique(&mut names);
         }
-        let format_name = |name: &String| match layout {
-            Layout::Table => name.clone(),
-            Layout::Csv => quote_csv(name),
-            Layout::Json => Cell::Text(name.into()).to_json(),
-        };
-        let names = Vec::from_iter(names.iter().map(format_name));
         let mut table = StreamingTable::new(&names);
         table.width_max = WIDTH_MAX;
         // Until a column has something other than numbers and nulls.
@@ -69,13 +66,13 @@ impl Printer {
             }
             Layout::Csv => {
                 self.flush(output)?;
-                output.line(&Vec::from_iter(cells.iter().map(to_csv)).join(","))
+                csv::print(&csv::spreadsheet_row(cells), output)
             }
             Layout::Json => {
-                let members =
-                    self.names.iter().zip(cells).filter(|(_, cell)| **cell != Cell::Absent);
-                let members = members.map(|(name, cell)| format!("{name}:{}", cell.to_json()));
-                output.json_text(&format!("{{{}}}", Vec::from_iter(members).join(",")))
+                let mut line = String::new();
+                let names = self.names.iter().map(String::as_str);
+                push_json_object(&mut line, names.zip(cells.iter().map(Cow::Borrowed)));
+                output.json_text(&line)
             }
         }
     }
@@ -85,7 +82,10 @@ impl Printer {
         let is_header_due = !std::mem::replace(&mut self.is_header_written, true);
         match self.layout {
             Layout::Table => self.table.write(std::mem::take(&mut self.pending), output),
-            Layout::Csv if is_header_due => output.line(&self.names.join(",")),
+            Layout::Csv if is_header_due => {
+                let names = Vec::from_iter(self.names.iter().map(|name| Cell::Text(name.into())));
+                csv::print(&csv::spreadsheet_row(&names), output)
+            }
             Layout::Csv | Layout::Json => Ok(()),
         }
     }
@@ -114,17 +114,4 @@ pub(crate) fn print_record(
 fn to_display(cell: &Cell<'_>) -> String {
     let placeholder = if *cell == Cell::Absent { "(none)" } else { "NULL" };
     cell.to_text().unwrap_or(placeholder.into()).into_owned()
-}
-
-/// Quotes all text, so that no reader takes it for null, or for PostgreSQL's end marker `\.`.
-fn to_csv(cell: &Cell<'_>) -> String {
-    let text = cell.to_text().unwrap_or_default();
-    match cell {
-        Cell::Null | Cell::Absent | Cell::Boolean(_) | Cell::Number(_) => text.into_owned(),
-        Cell::Text(_) | Cell::Nested(_) | Cell::Blob(_) => quote_csv(&text),
-    }
-}
-
-fn quote_csv(text: &str) -> String {
-    format!("\"{}\"", text.replace('"', "\"\""))
 }

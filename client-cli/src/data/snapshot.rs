@@ -7,30 +7,21 @@ use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::kv::Consistency;
 use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page};
-use hearth_client::tables::{ColumnType, TableList, TableSummary};
+use hearth_client::tables::{RawRowPage, RowQuery, TableList, TableSummary};
 use hearthdb_api::tables::CATALOG_PREFIX;
 use hearthdb_model::index::IndexDefinition;
+use indicatif::ProgressBar;
 use tokio::task::spawn_blocking;
 
 use super::backup::items::{Item, read_items};
 use super::backup::summary::{format_taken, omitted_lines};
-use super::flat::{FlatTable, Flattener};
 use super::moment::PastArgs;
 use super::rows::{Cell, Rows};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
-use crate::support::import::progress_bar;
 use crate::support::output::Output;
-
-const KEY_COLUMNS: [(&str, ColumnType); 4] = [
-    ("key", ColumnType::Text),
-    ("value", ColumnType::Unknown),
-    ("content_type", ColumnType::Text),
-    ("revision", ColumnType::Unsigned),
-];
-const AGE_COLUMNS: [(&str, ColumnType); 3] =
-    [("name", ColumnType::Text), ("age", ColumnType::Unsigned), ("position", ColumnType::Unsigned)];
+use crate::support::progress::{counter, progress_bar};
 
 /// Selects the data to read.
 #[derive(Debug, clap::Args)]
@@ -43,6 +34,9 @@ pub(crate) struct SnapshotArgs {
     pub(crate) backup: Option<PathBuf>,
     #[command(flatten)]
     read_args: ConsistencyArgs,
+    /// Take a column that a row lacks for null, even if its default is unknown
+    #[arg(long)]
+    pub(crate) missing_as_null: bool,
 }
 
 /// The keys of one revision. The definitions of the tables are the current ones.
@@ -61,19 +55,22 @@ enum Source {
     /// A copy, because stdin can be read only once, and a directory may get a newer backup.
     Backup {
         keys: Rows,
+        /// A name, and some of its ages as a blob.
         ages: Rows,
     },
 }
 
 /// A key with its value.
-struct StoredKey<'a> {
-    key: &'a [u8],
-    value: &'a [u8],
-    content_type: Option<&'a str>,
-    revision: u64,
+pub(crate) struct StoredKey<'a> {
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a [u8],
+    pub(crate) content_type: Option<&'a str>,
+    pub(crate) revision: u64,
 }
 
-type Visit<S> = fn(&mut S, StoredKey<'_>) -> Result<(), Failure>;
+/// Receives the key and the value of a row.
+type VisitRow<S> = fn(&mut S, &[u8], &[u8]) -> Result<(), Failure>;
+type VisitKey<S> = fn(&mut S, StoredKey<'_>) -> Result<(), Failure>;
 
 impl SnapshotArgs {
     pub(crate) async fn open(
@@ -97,8 +94,8 @@ impl SnapshotArgs {
 }
 
 async fn open_backup(backup: &Path, output: &mut Output<'_>) -> Result<Snapshot, Failure> {
-    let mut keys = Rows::new(KEY_COLUMNS);
-    let mut ages = AgeRows::new();
+    let (mut keys, mut ages) = (Rows::new(), Rows::new());
+    let progress = counter("keys read");
     let mut tables = BTreeMap::new();
     let header = read_items(backup, |item| match item {
         Item::Key { key, revision, content_type, value, .. } => {
@@ -106,6 +103,7 @@ async fn open_backup(backup: &Path, output: &mut Output<'_>) -> Result<Snapshot,
             if let Some(prefix) = prefix.filter(|prefix| !prefix.is_empty()) {
                 tables.insert(prefix.to_owned(), TableSummary::new(prefix, Some(value)));
             }
+            progress.inc(1);
             let content_type = Some(content_type).filter(|it| !it.is_empty());
             push_key(&mut keys, StoredKey { key, value, content_type, revision })
         }
@@ -116,16 +114,19 @@ async fn open_backup(backup: &Path, output: &mut Output<'_>) -> Result<Snapshot,
             }
             Ok(())
         }
-        Item::Ages { name, ages: part } => ages.extend(name, part),
+        Item::Ages { name, ages: part } => {
+            ages.push(&[Cell::Text(name.into()), Cell::Blob(part.into())])
+        }
         Item::Header { .. } | Item::Other => Ok(()),
     })
     .await?;
+    drop(progress);
     let revision = header.revision;
     output.note(&format!("the backup is of {}, revision {revision}", format_taken(&header)));
     omitted_lines(&header).iter().for_each(|line| output.note(line));
     let tables =
         TableList { revision, is_restricted: false, items: tables.into_values().collect() };
-    Ok(Snapshot { revision, tables, source: Source::Backup { keys, ages: ages.rows } })
+    Ok(Snapshot { revision, tables, source: Source::Backup { keys, ages } })
 }
 
 impl Snapshot {
@@ -144,24 +145,78 @@ impl Snapshot {
         Ok(())
     }
 
-    pub(crate) async fn read_table(&mut self, table: &TableSummary) -> Result<FlatTable, Failure> {
-        let push: Visit<Flattener> = |flattener, it| flattener.push(it.key, it.value);
-        Ok(self.scan(&table.prefix, Flattener::new(table)?, push).await?.finish())
+    /// Passes the rows of `table` to `visit`, in the order of their keys.
+    pub(super) async fn scan_table<S: Send + 'static>(
+        &mut self,
+        table: &TableSummary,
+        mut state: S,
+        visit: VisitRow<S>,
+    ) -> Result<S, Failure> {
+        let (client, consistency) = match &mut self.source {
+            Source::Cluster { client, consistency, .. } => (&*client, *consistency),
+            Source::Backup { keys, .. } => {
+                scan_copy(keys, &table.prefix, |it| visit(&mut state, it.key, it.value))?;
+                return Ok(state);
+            }
+        };
+        let mut next_query = Some(RowQuery {
+            revision: Some(self.revision),
+            limit: Some(PAGE_KEYS_MAX),
+            consistency,
+            ..RowQuery::default()
+        });
+        let next_page = async || {
+            let Some(query) = next_query.take() else { return Ok(None) };
+            let page = client.raw_table_rows(&table.prefix, &query).await?;
+            // A revision is the same on every node that has it, so only the first page asks the leader.
+            let consistency = Consistency::Local;
+            next_query =
+                page.next.clone().map(|next| RowQuery { after: Some(next), consistency, ..query });
+            Ok(Some(page))
+        };
+        let visit_page = move |state: &mut S, page: RawRowPage| visit_rows(state, &page, visit);
+        pipeline(next_page, state, visit_page, progress_bar(table.rows, "rows read")).await
     }
 
-    /// Returns all keys, including those of the tables.
-    pub(crate) async fn read_keys(&mut self) -> Result<Rows, Failure> {
-        self.scan("", Rows::new(KEY_COLUMNS), push_key).await
+    /// Passes all keys to `visit`, in their order. They include those of the tables.
+    pub(crate) async fn scan_keys<S: Send + 'static>(
+        &mut self,
+        mut state: S,
+        visit: VisitKey<S>,
+    ) -> Result<S, Failure> {
+        let (client, consistency) = match &mut self.source {
+            Source::Cluster { client, consistency, .. } => (&*client, *consistency),
+            Source::Backup { keys, .. } => {
+                scan_copy(keys, "", |key| visit(&mut state, key))?;
+                return Ok(state);
+            }
+        };
+        let mut paginator = client.kv_paginate(ListOptions {
+            // Nothing has been written at revision 0, which a list cannot ask for.
+            revision: Some(self.revision).filter(|revision| *revision > 0),
+            page_keys_max: Some(PAGE_KEYS_MAX),
+            values: true,
+            consistency,
+            ..ListOptions::default()
+        });
+        let visit_page = move |state: &mut S, page: Page| visit_keys(state, &page, visit);
+        pipeline(async || paginator.next_page().await, state, visit_page, counter("keys read"))
+            .await
     }
 
-    /// Returns the age lists. They have no history, so **the snapshot moves to their revision**.
-    pub(crate) async fn read_ages(&mut self) -> Result<Rows, Failure> {
+    /// Passes each name with its ages to `visit`. A long list may come in consecutive parts. Age lists
+    /// have no history, so **the snapshot moves to their revision**.
+    pub(crate) async fn scan_ages(
+        &mut self,
+        mut visit: impl FnMut(&str, &[u8]) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
         let refuse = |reason: &str| Failure::Failed(reason.to_owned());
         let snapshot = match &mut self.source {
             Source::Backup { ages, .. } => {
-                let mut copy = Rows::new(AGE_COLUMNS);
-                ages.for_each(|cells| copy.push(cells))?;
-                return Ok(copy);
+                return ages.for_each(|cells| match &cells[..] {
+                    [Cell::Text(name), Cell::Blob(ages)] => visit(name, ages),
+                    _ => Err(changed_copy()),
+                });
             }
             Source::Cluster { is_past: true, .. } => {
                 return Err(refuse("age lists have no history. Use --backup instead"));
@@ -172,72 +227,46 @@ impl Snapshot {
             true => refuse("the table ages does not exist. Only hearthd has age lists"),
             false => error.into(),
         })?;
-        let mut ages = AgeRows::new();
-        snapshot.items.iter().try_for_each(|(name, list)| ages.extend(name, list))?;
+        snapshot.items.iter().try_for_each(|(name, ages)| visit(name, ages))?;
         self.revision = snapshot.revision;
-        Ok(ages.rows)
-    }
-
-    /// Passes the keys that have `prefix` to `visit`, in their order.
-    async fn scan<S: Send + 'static>(
-        &mut self,
-        prefix: &str,
-        mut state: S,
-        visit: Visit<S>,
-    ) -> Result<S, Failure> {
-        match &mut self.source {
-            Source::Cluster { client, consistency, .. } => {
-                let options = ListOptions {
-                    prefix: prefix.to_owned(),
-                    // Nothing has been written at revision 0, which a list cannot ask for.
-                    revision: Some(self.revision).filter(|revision| *revision > 0),
-                    page_keys_max: Some(PAGE_KEYS_MAX),
-                    values: true,
-                    count: true,
-                    consistency: *consistency,
-                    ..ListOptions::default()
-                };
-                scan_cluster(client, options, state, visit).await
-            }
-            Source::Backup { keys, .. } => {
-                let bar = progress_bar(keys.count, "keys");
-                keys.for_each(|cells| {
-                    bar.inc(1);
-                    let changed = || Failure::Failed("a temporary file has changed".to_owned());
-                    let key = to_stored_key(cells).ok_or_else(changed)?;
-                    if key.key.starts_with(prefix.as_bytes()) {
-                        visit(&mut state, key)
-                    } else {
-                        Ok(())
-                    }
-                })?;
-                Ok(state)
-            }
-        }
+        Ok(())
     }
 }
 
-/// Visits each page on another thread, while the node prepares the next.
-async fn scan_cluster<S: Send + 'static>(
-    client: &Client,
-    options: ListOptions,
+/// Visits each page on another thread, while the node prepares the next. `visit` returns the number of
+/// its items.
+async fn pipeline<P: Send + 'static, S: Send + 'static>(
+    mut next_page: impl AsyncFnMut() -> Result<Option<P>, hearth_client::Error>,
     mut state: S,
-    visit: Visit<S>,
+    visit: impl Fn(&mut S, P) -> Result<usize, Failure> + Copy + Send + 'static,
+    progress: ProgressBar,
 ) -> Result<S, Failure> {
-    let mut paginator = client.kv_paginate(options);
-    let mut next = paginator.next_page().await.map_err(read_failure)?;
-    let bar = progress_bar(next.as_ref().and_then(|page| page.count).unwrap_or(0), "rows read");
-    while let Some(page) = next {
-        bar.inc(page.items.len() as u64);
-        let visited = spawn_blocking(move || visit_page(&mut state, &page, visit).map(|()| state));
-        next = paginator.next_page().await.map_err(read_failure)?;
-        state = visited.await.map_err(|error| Failure::Failed(error.to_string()))??;
+    let mut next = next_page().await;
+    while let Some(page) = next.map_err(read_failure)? {
+        let visited = spawn_blocking(move || visit(&mut state, page).map(|count| (state, count)));
+        next = next_page().await;
+        let count;
+        (state, count) = visited.await.map_err(|error| Failure::Failed(error.to_string()))??;
+        progress.inc(count as u64);
     }
     Ok(state)
 }
 
-fn visit_page<S>(state: &mut S, page: &Page, visit: Visit<S>) -> Result<(), Failure> {
-    page.items.iter().try_for_each(|item| {
+fn visit_rows<S>(state: &mut S, page: &RawRowPage, visit: VisitRow<S>) -> Result<usize, Failure> {
+    let rows = page.rows()?;
+    for row in &rows {
+        // The node replaces the bytes of a key that are not UTF-8.
+        if !row.has_primary_key() && row.key.contains(char::REPLACEMENT_CHARACTER) {
+            let reason = format!("the key {:?} is not UTF-8. Delete it", row.key);
+            return Err(Failure::Failed(reason));
+        }
+        visit(state, row.key.as_bytes(), row.value())?;
+    }
+    Ok(rows.len())
+}
+
+fn visit_keys<S>(state: &mut S, page: &Page, visit: VisitKey<S>) -> Result<usize, Failure> {
+    for item in &page.items {
         let missing = || Failure::Failed(format!("the node returned no value for {:?}", item.key));
         let key = StoredKey {
             key: item.binary_key.as_deref().unwrap_or(item.key.as_bytes()),
@@ -245,8 +274,27 @@ fn visit_page<S>(state: &mut S, page: &Page, visit: Visit<S>) -> Result<(), Fail
             content_type: item.content_type.as_deref(),
             revision: item.revision,
         };
-        visit(state, key)
+        visit(state, key)?;
+    }
+    Ok(page.items.len())
+}
+
+/// Passes the keys of a backup that have `prefix` to `visit`.
+fn scan_copy(
+    keys: &mut Rows,
+    prefix: &str,
+    mut visit: impl FnMut(StoredKey<'_>) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let progress = progress_bar(keys.count, "keys");
+    keys.for_each(|cells| {
+        progress.inc(1);
+        let key = to_stored_key(&cells).ok_or_else(changed_copy)?;
+        if key.key.starts_with(prefix.as_bytes()) { visit(key) } else { Ok(()) }
     })
+}
+
+fn changed_copy() -> Failure {
+    Failure::Failed("a temporary file has changed".to_owned())
 }
 
 /// The usual hint for a compacted revision is about watches.
@@ -280,29 +328,4 @@ fn to_stored_key<'a>(cells: &'a [Cell<'_>]) -> Option<StoredKey<'a>> {
         content_type: bytes(content_type).and_then(|it| str::from_utf8(it).ok()),
         revision: revision.parse().ok()?,
     })
-}
-
-/// Numbers the ages of each list from 1.
-struct AgeRows {
-    rows: Rows,
-    name: String,
-    position: u64,
-}
-
-impl AgeRows {
-    fn new() -> Self {
-        Self { rows: Rows::new(AGE_COLUMNS), name: String::new(), position: 0 }
-    }
-
-    /// The parts of one list must be consecutive.
-    fn extend(&mut self, name: &str, ages: &[u8]) -> Result<(), Failure> {
-        if self.name != name {
-            (self.name, self.position) = (name.to_owned(), 0);
-        }
-        ages.iter().try_for_each(|age| {
-            self.position += 1;
-            let [age, position] = [u64::from(*age), self.position].map(|it| it.to_string().into());
-            self.rows.push(&[Cell::Text(name.into()), Cell::Number(age), Cell::Number(position)])
-        })
-    }
 }

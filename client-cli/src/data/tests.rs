@@ -3,26 +3,21 @@
 
 use hearth_client::tables::{TableList, TableSummary};
 
-use super::flat::Flattener;
-use super::rows::{Number, make_unique};
+use super::csv;
+use super::flat::FlatTable;
+use super::rows::{Cell, make_unique};
 
 #[test]
-fn a_number_is_a_float_only_if_that_prints_as_the_same_number() {
-    for (json, expected) in [
-        ("-9223372036854775808", Number::Integer(i64::MIN)),
-        ("9223372036854775808", Number::Inexact),
-        ("10000000000000000000", Number::Inexact),
-        ("19.90", Number::Float(19.9)),
-        ("0.30000000000000004", Number::Float(0.1 + 0.2)),
-        ("2.5000000000000000000000", Number::Float(2.5)),
-        ("0.30000000000000001", Number::Inexact),
-        ("9007199254740993.0", Number::Inexact),
-        ("1e+100", Number::Float(1e100)),
-        ("1e400", Number::Inexact),
-        ("1e-400", Number::Inexact),
-    ] {
-        assert_eq!(Number::parse(json), expected, "{json}");
-    }
+fn only_csv_for_a_spreadsheet_changes_text_that_could_be_a_formula() {
+    let texts = ["=1+1", "+1", "-1+A1", "@SUM(1)", " \n=1", "\tx", "＝1", "a=\"b\"", ""];
+    let mut cells = Vec::from_iter(texts.map(|text| Cell::Text(text.into())));
+    cells.extend([Cell::Number("-5".into()), Cell::Null]);
+    let mut exact = String::new();
+    csv::push_row(&mut exact, cells.clone());
+    let expected = "\"'=1+1\",\"'+1\",\"'-1+A1\",\"'@SUM(1)\",\"' \n=1\",\"'\tx\",\"'＝1\",\
+        \"a=\"\"b\"\"\",\"\",-5,\n";
+    assert_eq!(csv::spreadsheet_row(&cells), expected);
+    assert_eq!(exact, expected.replace('\'', ""));
 }
 
 #[test]
@@ -55,18 +50,20 @@ fn columns_come_from_the_key_the_catalog_and_every_row() {
         (&[(ONE, "{broken")], r#"id,declared,value|1,null,"{broken""#, true),
         (&[("t/1", "{}")], r#"id,declared|"1",null"#, true),
     ] {
-        let mut flattener = Flattener::new(&table).unwrap();
+        let mut flat = FlatTable::new(&table).unwrap();
         for (key, value) in rows {
-            flattener.push(key.as_bytes(), value.as_bytes()).unwrap();
+            flat.push(key.as_bytes(), value.as_bytes()).unwrap();
         }
-        let mut flat = flattener.finish();
-        let mut lines = vec![flat.rows.names().join(",")];
-        let visited = flat.rows.for_each(|cells| {
+        let mut lines = vec![flat.names().join(",")];
+        let visited = flat.for_each(|cells| {
             lines.push(Vec::from_iter(cells.iter().map(|cell| cell.to_json())).join(","));
             Ok(())
         });
         visited.unwrap();
-        assert_eq!((lines.join("|").as_str(), flat.malformed.is_some()), (expected, is_malformed));
+        assert_eq!(
+            (lines.join("|").as_str(), flat.flattener.malformed().is_some()),
+            (expected, is_malformed)
+        );
     }
 }
 
@@ -74,23 +71,40 @@ fn columns_come_from_the_key_the_catalog_and_every_row() {
 fn a_row_gets_the_defaults_of_the_columns_that_it_lacks_under_every_name() {
     let entry = br#"{"key":["string"],"columns":["email","seats"],"types":{
         "email":{"type":"text","default":"\"\"","aliases":["mail"]},"seats":{"type":"unsigned"}}}"#;
-    let mut flattener = Flattener::new(&TableSummary::new("t/", Some(entry))).unwrap();
+    let mut flat = FlatTable::new(&TableSummary::new("t/", Some(entry))).unwrap();
     for (key, row) in [("t/a", r#"{"mail":"x","seats":-1}"#), ("t/b c", r#"{"late":1}"#)] {
-        flattener.push(key.as_bytes(), row.as_bytes()).unwrap();
+        flat.push(key.as_bytes(), row.as_bytes()).unwrap();
     }
-    let mut flat = flattener.finish();
-    let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
-    assert!(columns[1].absence_warning().is_none());
-    assert!(columns[2].type_warning().unwrap().contains("unsigned in 1 row, such as t a."));
-    assert!(columns[2].absence_warning().unwrap().contains("1 row, such as t 'b c',"));
-    assert!(columns[3].absence_warning().unwrap().contains("1 row, such as t a,"));
+    let columns = Vec::from_iter(flat.flattener.columns());
+    assert!(columns[1].default_problem().is_none());
+    assert!(columns[2].type_problem().unwrap().contains("unsigned in the row t a."));
+    assert!(columns[2].default_problem().unwrap().contains("the row t 'b c',"));
     let mut emails = Vec::new();
-    let visited = flat.rows.for_each(|cells| {
+    let visited = flat.for_each(|cells| {
         emails.push(cells[1].to_json());
         Ok(())
     });
     visited.unwrap();
     assert_eq!(emails, [r#""x""#, r#""""#]);
+}
+
+#[test]
+fn a_missing_field_is_null_only_if_nothing_can_give_it_a_default() {
+    for (entry, is_unknown) in [
+        (r#""columns":["a"]"#, false),
+        (r#""columns":["a"],"types":{"a":{"type":"integer"}}"#, true),
+        (r#""columns":["a"],"types":{"a":{"type":"integer","default":"null"}}"#, false),
+        (r#""columns":["a"],"has_application":true"#, true),
+        (r#""columns":[],"has_application":true"#, true),
+        (r#""columns":["b"],"has_application":true"#, false),
+    ] {
+        let entry = format!(r#"{{"key":["string"],{entry}}}"#);
+        let mut flat = FlatTable::new(&TableSummary::new("t/", Some(entry.as_bytes()))).unwrap();
+        flat.push(b"t/x", br#"{"a":1}"#).unwrap();
+        flat.push(b"t/y", b"{}").unwrap();
+        let column = flat.flattener.columns().find(|column| column.name == "a").unwrap();
+        assert_eq!(column.default_problem().is_some(), is_unknown, "{entry}");
+    }
 }
 
 #[test]

@@ -131,7 +131,7 @@ def reports(shell):
 def other_readers(shell):
     """DuckDB and sqlite3 read the exports, and the saved database"""
     shell.follow("Analyse elsewhere")
-    query = "SELECT count(*), round(sum(amount) * 100), count(nullif(refunded_at::text, '')) FROM {}"
+    query = "SELECT count(*), round(sum(CAST(amount AS decimal(12, 2))) * 100), count(nullif(refunded_at::text, '')) FROM {}"
     expected = [float(it) for it in shell.psql(query.format("payment")).split("|")]
     for name in "payment.csv", "payment.jsonl":
         [result] = duckdb.sql(query.format(f"'{shell.directory / name}'")).fetchall()

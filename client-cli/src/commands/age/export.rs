@@ -3,13 +3,14 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
+use indicatif::ProgressBar;
 
+use crate::data::csv::{self, AGES_HEADER, age_row};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::progress::counter;
 use crate::support::text::format_count;
 
-/// The first row of an export.
-pub(crate) const HEADER_ROW: &[u8] = b"name,age\n";
 /// Number of lists that are read concurrently.
 const READS_IN_FLIGHT: usize = 32;
 
@@ -32,31 +33,29 @@ impl Export {
     /// Prints the rows, and a summary on stderr.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let (mut after, mut ages) = (None, 0);
+        let progress = if output.is_terminal() { ProgressBar::hidden() } else { counter("ages") };
         loop {
             let page = client.list_names(&self.prefix, after.as_deref()).await?;
             if after.is_none() {
-                output.bytes(HEADER_ROW)?;
+                csv::print(AGES_HEADER, output)?;
             }
             let mut lists = stream::iter(&page.items)
                 .map(|item| client.list_ages(&item.name, Consistency::Linearizable))
                 .buffered(READS_IN_FLIGHT);
             while let Some(list) = lists.try_next().await? {
                 ages += list.len() as u64;
-                let rows: String = list.iter().map(|(name, age)| row(name, *age)).collect();
-                output.bytes(rows.as_bytes())?;
+                let rows: String = list.iter().map(|(name, age)| age_row(name, *age)).collect();
+                csv::print(&rows, output)?;
+                progress.set_position(ages);
             }
             drop(lists);
             after = page.next;
             if after.is_none() {
+                drop(progress);
                 output.flush()?;
                 output.note(&format!("{} exported", format_count(ages, "age")));
                 return Ok(());
             }
         }
     }
-}
-
-/// Quotes every name, so that no reader takes one for a marker, such as PostgreSQL's `\.`.
-pub(crate) fn row(name: &str, age: u8) -> String {
-    format!("\"{}\",{age}\n", name.replace('"', "\"\""))
 }

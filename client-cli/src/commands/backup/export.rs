@@ -9,9 +9,9 @@ use hearthdb_model::keys::{
 };
 
 use super::list::BeforeArgs;
-use crate::commands::age::export::{HEADER_ROW, row};
 use crate::data::backup::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use crate::data::backup::summary::{format_taken, omitted_lines};
+use crate::data::csv::{self, AGES_HEADER, age_row};
 use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -156,8 +156,8 @@ async fn export_ages(
     if list.is_empty() {
         return Err(no_match(&header, &format!("age list {wanted:?}")));
     }
-    output.bytes(HEADER_ROW)?;
-    list.iter().try_for_each(|age| output.bytes(row(wanted, *age).as_bytes()))?;
+    csv::print(AGES_HEADER, output)?;
+    list.iter().try_for_each(|age| csv::print(&age_row(wanted, *age), output))?;
     Ok((header, format_count(list.len() as u64, "age")))
 }
 

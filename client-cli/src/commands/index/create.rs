@@ -5,10 +5,10 @@ use hearth_client::kv::Consistency;
 use hearth_client::list::PAGE_KEYS_MAX;
 use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
 use hearthdb_api::tables::is_inside;
-use hearthdb_model::index::{Cast, Field, IndexDefinition};
+use hearthdb_model::index::{Cast, Field, IndexDefinition, Timestamp};
 use serde_json::value::RawValue;
 
-use crate::data::rows::{Cell, Column, ValueType};
+use crate::data::rows::Cell;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
@@ -78,12 +78,13 @@ async fn check_fields(
 /// Returns the reason why the index would miss or misorder rows, and the remedy.
 fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> Option<String> {
     let path = field.path;
-    let mut values = Column::default();
+    let mut values = Vec::new();
     let mut stored = 0;
     for json in rows.iter().filter_map(|row| field.value(row.get().as_bytes()).ok()) {
         stored += 1;
-        values.observe(&Cell::from_json(serde_json::from_slice(json).ok()?).ok()?);
+        values.push(Cell::from_stored(serde_json::from_slice(json).ok()?));
     }
+    values.retain(|value| *value != Cell::Null);
     let is_declared = |name: &str| table.columns.iter().any(|column| column == name);
     // Without rows, the catalog can only tell whether the first name exists.
     let may_exist =
@@ -111,16 +112,11 @@ fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> O
         ColumnType::Time => ("times", Cast::Time),
         ColumnType::Decimal => ("decimals", Cast::Number),
         ColumnType::Float => ("floats", Cast::Number),
-        ColumnType::Unknown if values.has_only(&[ValueType::TimeText, ValueType::TimeArray]) => {
+        ColumnType::Unknown if !values.is_empty() && values.iter().all(is_time) => {
             ("times", Cast::Time)
         }
-        ColumnType::Unknown if values.has_any(&[ValueType::Float]) => ("floats", Cast::Number),
-        ColumnType::Unknown
-            if values.has_any(&[ValueType::DecimalText])
-                && values.has_only(&[ValueType::DecimalText, ValueType::IntegerText]) =>
-        {
-            ("decimals", Cast::Number)
-        }
+        ColumnType::Unknown if values.iter().any(is_float) => ("floats", Cast::Number),
+        ColumnType::Unknown if are_decimals(&values) => ("decimals", Cast::Number),
         ColumnType::Integer | ColumnType::Unsigned if field.cast == Some(Cast::Number) => {
             return None;
         }
@@ -132,4 +128,26 @@ fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> O
         "{path} holds {kind}, whose JSON does not compare like their values. Write {path}{cast}"
     );
     (field.cast != Some(cast)).then_some(problem)
+}
+
+fn is_time(value: &Cell<'_>) -> bool {
+    match value {
+        Cell::Text(text) => Timestamp::parse(text).is_some(),
+        // Any two numbers would pass for a date.
+        Cell::Nested(json) => json.matches(',').count() > 1 && Timestamp::parse(json).is_some(),
+        _ => false,
+    }
+}
+
+fn is_float(value: &Cell<'_>) -> bool {
+    matches!(value, Cell::Number(text) if text.contains(['.', 'e', 'E']))
+}
+
+/// Returns whether all values are text such as `148` or `19.90`, and one has a fraction.
+fn are_decimals(values: &[Cell<'_>]) -> bool {
+    let is_number = |text: &str| {
+        !text.contains(['e', 'E', ' ']) && serde_json::from_str::<serde_json::Number>(text).is_ok()
+    };
+    values.iter().all(|value| matches!(value, Cell::Text(text) if is_number(text)))
+        && values.iter().any(|value| matches!(value, Cell::Text(text) if text.contains('.')))
 }

@@ -1,20 +1,24 @@
 //! `hearth sql`: read-only SQL for people.
 //!
-//! The tables that a statement names are copied, at one revision, into a temporary SQLite database, which
-//! runs it. The nodes only serve lists, so their permissions apply, and no query can hurt them.
+//! The tables that a statement names are copied, at one revision, into temporary files, and the
+//! installed program `duckdb` runs it on those. The nodes only serve pages, so their permissions apply,
+//! and no query can hurt them.
 
-mod columns;
 mod database;
-mod dialect;
-mod functions;
+mod duckdb;
+mod load;
 mod prompt;
-mod tokens;
-mod warnings;
+mod results;
+mod script;
+mod types;
 
-use std::io::{self, IsTerminal, Read};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
+use hearthdb_api::text::file::read_text;
+
 use self::database::Database;
+use self::load::Overrides;
 use crate::data::printer::Layout;
 use crate::data::snapshot::SnapshotArgs;
 use crate::support::connection::ConnectionArgs;
@@ -24,29 +28,31 @@ use crate::support::output::Output;
 /// Maximum size of a script on stdin.
 const SCRIPT_BYTES_MAX: u64 = 16 << 20;
 
-/// Runs read-only SQLite statements on one snapshot.
+/// Runs read-only statements of DuckDB on one snapshot.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
         hearth sql 'SELECT name, avg(age) FROM ages GROUP BY name'\n  \
         hearth sql --at '1h ago' --csv 'SELECT * FROM users WHERE id = 148'\n  \
         hearth sql .tables\n\n\
-        The columns of a table are the parts of its key, and the top-level fields of its rows. Nested \
-        values are JSON text, booleans are 1 and 0, and times are in UTC and compare as instants. A row \
-        that lacks a column gets its default. The table `kv` has all keys, and `ages` the age \
-        lists. Each table that a statement names is read whole, into temporary files in TMPDIR.\n\n\
-        A statement prints a warning if its answer on numbers, times or defaults may differ from \
-        PostgreSQL's. For exact arithmetic, use decimal_sum, decimal_avg, decimal_add, decimal_sub, \
-        decimal_mul, decimal_div and decimal_round. With -o json, one line per row.")]
+        Needs the program duckdb, version 2.0 or later: `pipx install duckdb-cli`. The dialect is \
+        DuckDB's, and the time zone is UTC.\n\n\
+        The columns of a table are the parts of its key, and the top-level fields of its rows. A row \
+        that lacks a column gets its default. A query fails if it uses a column that no type of DuckDB \
+        holds exactly. The table `kv` has all keys, and `ages` the age lists. Each table that a \
+        statement names is read whole, into a temporary file in TMPDIR. With -o json, one line per row.")]
 pub struct Sql {
     /// The statements, or .tables or .schema [TABLE] [default: read stdin, or show a prompt]
     statement: Option<String>,
-    /// Print CSV with a header
+    /// Print CSV with a header, for a spreadsheet. Text that could run as a formula gets a leading '
     #[arg(long)]
     pub(crate) csv: bool,
-    /// Save the tables that the statements name to a new SQLite file. Without a statement, save all
+    /// Save the tables that the statements name to a new DuckDB file. Without a statement, save all
     /// tables except kv and ages
     #[arg(long, value_name = "FILE")]
     save: Option<PathBuf>,
+    /// Load the columns with these names as their stored text, whatever their types
+    #[arg(long, value_name = "COLUMNS", value_delimiter = ',')]
+    as_text: Vec<String>,
     #[command(flatten)]
     snapshot: SnapshotArgs,
 }
@@ -70,29 +76,29 @@ impl Sql {
         if reads_stdin && self.snapshot.backup.as_ref().is_some_and(|it| it.as_os_str() == "-") {
             return Err(Failure::Usage("--backup - uses stdin. Pass the statement".to_owned()));
         }
-        let mut database = Database::new(self.snapshot.open(connection, output).await?)?;
+        let snapshot = self.snapshot.open(connection, output).await?;
+        let overrides =
+            Overrides { as_text: self.as_text, missing_as_null: self.snapshot.missing_as_null };
+        let mut database = Database::new(snapshot, overrides)?;
         if reads_stdin && io::stdin().is_terminal() {
-            return prompt::run(database, layout, output).await;
+            prompt::run(&mut database, layout, output).await?;
+            return database.duckdb.close().await;
         }
         let script = if reads_stdin { Some(read_script()?) } else { self.statement };
         match script {
             Some(script) => database.run(&script, layout, output).await?,
             None => database.load_all(output).await?,
         }
-        match &self.save {
-            Some(file) => database.save(file, output).await,
-            None => Ok(()),
+        if let Some(file) = &self.save {
+            database.save(file, output).await?;
         }
+        database.duckdb.close().await
     }
 }
 
 fn read_script() -> Result<String, Failure> {
-    let mut script = String::new();
-    match io::stdin().take(SCRIPT_BYTES_MAX + 1).read_to_string(&mut script) {
-        Ok(bytes) if bytes as u64 <= SCRIPT_BYTES_MAX => Ok(script),
-        Ok(_) => Err(Failure::Failed(format!("stdin has over {SCRIPT_BYTES_MAX} bytes. Split it"))),
-        Err(error) => Err(Failure::Failed(format!("cannot read stdin: {error}"))),
-    }
+    read_text(io::stdin(), SCRIPT_BYTES_MAX)
+        .map_err(|error| Failure::Failed(format!("cannot read stdin: {error}")))
 }
 
 #[cfg(test)]

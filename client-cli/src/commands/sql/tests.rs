@@ -1,164 +1,149 @@
-//! `tests/acceptance/etcd_scenarios/tables.py` compares queries with PostgreSQL on a real cluster.
+//! These tests need no `duckdb`. `tests/acceptance/etcd_scenarios/sql.py` runs statements, and
+//! `sql_answers.py` compares their answers with PostgreSQL's.
 
-use std::collections::BTreeSet;
-use std::fmt::Write;
+use std::os::unix::fs::PermissionsExt;
 
-use base64::Engine as _;
-use base64::prelude::BASE64_STANDARD;
 use clap::CommandFactory;
 use hearth_client::mock_server::{MockServer, Reply, json};
-use hearth_client::tables::ColumnType;
-use rand::rngs::StdRng;
-use rand::seq::IndexedRandom;
-use rand::{RngExt, SeedableRng};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use super::dialect;
-use super::tokens::Tokens;
-use super::warnings::{ColumnUse, statement};
+use super::duckdb::{Duckdb, identifier};
 use crate::commands::Cli;
-use crate::commands::tests::{Transcript, run_parsed};
-use crate::data::rows::Rows;
+use crate::commands::tests::run_parsed;
 use crate::usage::parse;
 
-const ROWS: [&str; 3] = [
-    r#"{"price":5,"big":18446744073709551615,"text":"9.50","mixed":1,"tags":["a"],"paid":true}"#,
-    r#"{"price":19.90,"big":0.1234567890123456789,"text":"10.00","mixed":"x","tags":[]}"#,
-    r#"{"big":9007199254740993,"note":"a,\"b\"\n","empty":""}"#,
-];
-
-fn replies() -> Vec<Reply> {
-    let key = json!([{"name": "id", "type": "integer"}]);
-    let table = json!({"name": "t", "prefix": "t/", "is_declared": true, "key": key, "has_key_names": false,
-         "columns": [], "rows": 3, "indexes": []});
-    let items = ROWS.iter().zip(1..).map(|(row, id)| {
-        let (key, value) = (format!("t/{id:020}"), BASE64_STANDARD.encode(row));
-        json!({"key": key, "revision": 1, "created_revision": 1, "size": 1, "value": value})
-    });
-    let tables = json!({"revision": 7, "is_restricted": false, "items": [table]});
-    let page = json!({"revision": 7, "items": Vec::from_iter(items)});
-    vec![json(&tables.to_string()), json(&page.to_string())]
+/// Returns the list of one table `t`, whose column `c` has this entry in the catalog.
+fn catalog(column: &Value) -> Reply {
+    let key = json!([{"name": "id", "type": "integer", "column_type": "integer"}]);
+    let table = json!({"name": "t", "prefix": "t/", "is_declared": true, "key": key,
+        "has_key_names": false, "columns": ["c"], "types": {"c": column}, "rows": 1, "indexes": []});
+    json(&json!({"revision": 7, "is_restricted": false, "items": [table]}).to_string())
 }
 
-/// Returns the output, the notes and the error of `hearth sql ARGUMENTS`.
-async fn sql(arguments: &[&str], replies: Vec<Reply>) -> String {
+/// Returns a page of rows, which are numbered from `first`.
+fn page(first: usize, rows: &[impl AsRef<str>], next: Option<&str>) -> Reply {
+    let items = rows.iter().zip(first..).map(|(row, id)| {
+        format!(
+            r#"{{"key":"t/{id:020}","primary_key":[{id}],"revision":1,"row":{}}}"#,
+            row.as_ref()
+        )
+    });
+    let items = Vec::from_iter(items).join(",");
+    json(&format!(r#"{{"revision":7,"items":[{items}],"next":{}}}"#, json!(next)))
+}
+
+/// Returns the output and the error of `hearth ARGUMENTS`.
+async fn hearth(arguments: &[&str], replies: Vec<Reply>) -> String {
     let server = MockServer::start(replies).await;
     let endpoint = server.endpoint.to_string();
-    let line =
-        ["hearth", "--endpoints", &endpoint, "sql"].into_iter().chain(arguments.iter().copied());
+    let line = ["hearth", "--endpoints", &endpoint].into_iter().chain(arguments.iter().copied());
     let cli = parse(Cli::command().mut_args(|arg| arg.env(None)), line).unwrap();
-    let (stdout, notes, result) = run_parsed(cli).await;
-    let error = result.err().map(|failure| format!("error: {failure}\n"));
-    stdout + &notes + &error.unwrap_or_default()
+    let (stdout, _, result) = run_parsed(cli).await;
+    stdout + &result.err().map_or_default(|failure| format!("error: {failure}\n"))
+}
+
+/// Runs a command on a table whose column `c` has this type and these values. An empty one is absent.
+async fn with_column(arguments: &[&str], r#type: &str, values: &[&str]) -> String {
+    let rows = Vec::from_iter(values.iter().map(|value| match *value {
+        "" => "{}".to_owned(),
+        value => format!(r#"{{"c":{value}}}"#),
+    }));
+    hearth(arguments, vec![catalog(&json!({"type": r#type})), page(1, &rows, None)]).await
 }
 
 #[tokio::test]
-async fn queries_match_transcript() {
-    let mut transcript = Transcript::default();
-    for arguments in [
-        &["SELECT * FROM t"][..],
-        &["--csv", "SELECT id, note, empty, paid, tags, x'00ff' AS blob FROM t"],
-        &["-o", "json", "SELECT a.id, b.id, b.price FROM t a JOIN T b ON b.id = a.id + 1"],
-        &["SELECT price / 2 FROM \"t/\" WHERE id = '1'"],
-        &["SELECT count(*) FROM main.t; SELECT value FROM t, json_each(tags);"],
-        &["SELECT id FROM t WHERE 0"],
-        &["SELECT 1e999, 0.1 + 0.2, sum(price) FROM t"],
-        &[
-            "SELECT decimal_sum(big), decimal_mul(0.1, 3), decimal_round(2.675, 2), decimal_div(1, 3) FROM t",
-        ],
-        &["SELECT decimal_add('1e999999999', 1)"],
-        &["SELECT decimal_div(1, 0)"],
-        &[
-            "SELECT instant('2027-01-09T13:00:00.50+01:00[Europe/Berlin]') AS a, instant('[2027,9]') AS b",
-        ],
-        &["SELECT * FROM generate_series(1, 3)"],
-        &[".tables"],
-        &[".schema t"],
-        &[".dump"],
-        &[" -- nothing"],
-        &["SELEC 1"],
-        &["SELECT 1;\n\nSELECT price::int FROM t"],
-        &[".tables\nSELECT 1"],
-        &["SELECT count(*) FROM dbstat"],
-        &["SELECT * FROM users"],
-        &["SELECT \"misspelt\" FROM t"],
-        &["SELECT ?"],
-        &["DELETE FROM t RETURNING id"],
-        &["WITH x AS (SELECT 1) UPDATE t SET price = 0"],
-        &["CREATE TABLE u (a)"],
-        &["ATTACH ':memory:' AS other"],
-        &["VACUUM INTO ':memory:'"],
-        &["BEGIN"],
-        &["PRAGMA table_info(t)"],
-        &["SELECT * FROM pragma_table_info('t')"],
-        &["SELECT name FROM sqlite_master"],
-        &["SELECT count(*) FROM sqlite_schema"],
-        &["--revision", "5", "SELECT * FROM ages"],
+async fn each_column_gets_a_type_that_holds_its_values_or_is_refused() {
+    let nanoseconds = r#""2027-01-09T12:00:00.000000001Z""#;
+    for (r#type, values, expected, refusal) in [
+        ("unsigned", &["1"][..], "BIGINT", ""),
+        ("unsigned", &["18446744073709551615"], "HUGEINT", ""),
+        ("unsigned", &["340282366920938463463374607431768211455"], "BIGNUM", ""),
+        ("unsigned", &["1", "-1"], "BIGINT", "not of its type unsigned in the row t 2"),
+        ("float", &["1e300", r#""NaN""#], "DOUBLE", ""),
+        ("decimal", &["19.90", r#""19.905""#, "7"], "DECIMAL(13, 3)", ""),
+        ("decimal", &["1.5e-3", "1e20"], "DECIMAL(25, 4)", ""),
+        ("decimal", &["1e30", "2.500000000000000000000"], "DECIMAL(38, 7)", ""),
+        ("decimal", &["1e30", "0.00000001"], "DECIMAL(38, 0)", "more than the 38 digits"),
+        ("decimal", &["1", r#""NaN""#], "DECIMAL(10, 0)", "in the row t 2"),
+        ("time", &[r#""2027-01-09""#, "[2027,9]", r#""infinity""#], "DATE", ""),
+        ("time", &[r#""2027-01-09""#, r#""2027-01-09T12:00:00.5""#], "TIMESTAMPTZ", ""),
+        ("time", &[nanoseconds], "TIMESTAMPTZ_NS", ""),
+        ("time", &[nanoseconds, r#""9999-12-31""#], "TIMESTAMPTZ_NS", "outside the years"),
+        ("time", &[r#""2016-12-31T23:59:60Z""#], "TIMESTAMPTZ", "in the row t 1"),
+        ("bytes", &[r#""AP8Q""#, "[0,255]"], "BLOB", ""),
+        ("text", &[r#""\ud800""#], "VARCHAR", "not of its type text in the row t 1"),
+        ("boolean", &["true", ""], "BOOLEAN", "missing from the row t 2"),
+        ("unknown", &["1", "null", ""], "BIGINT", ""),
+        ("unknown", &["1", "0.10"], "DECIMAL(12, 2)", ""),
+        ("unknown", &[r#""2027-01-09""#], "VARCHAR", ""),
+        ("unknown", &["1", r#""1""#], "JSON", ""),
+        ("unknown", &["[1]"], "JSON", ""),
     ] {
-        let output = sql(arguments, replies()).await;
-        writeln!(transcript.text, "$ hearth sql {arguments:?}\n{output}").unwrap();
+        let schema = with_column(&["sql", ".schema t"], r#type, values).await;
+        let line = schema.lines().nth(2).unwrap_or(&schema);
+        assert!(line.starts_with(&format!("  \"c\" {expected} -- {type}")), "{values:?}: {schema}");
+        assert_eq!(line.contains("the column t.c"), !refusal.is_empty(), "{line}");
+        assert!(line.contains(refusal), "{line}");
     }
-    transcript.assert_matches_golden("sql/transcript.txt");
+    let schema = with_column(&["sql", "--as-text=C", ".schema t"], "decimal", &["1e99"]).await;
+    assert!(schema.contains("\"c\" VARCHAR -- decimal\n"), "{schema}");
 }
 
 #[tokio::test]
-async fn ages_of_a_later_revision_are_not_joined_with_older_rows() {
-    let mut replies = replies();
-    replies.push(json(r#"{"revision":9,"items":[["Ada",[36,37]]]}"#));
-    replies.push(json(r#"{"revision":9,"items":[]}"#));
-    let query = "SELECT (SELECT count(*) FROM t) AS t, (SELECT max(position) FROM ages) AS ages";
-    let script = format!("SELECT count(*) AS t FROM t; {query}");
-    let output = sql(&["-o", "json", &script], replies).await;
-    assert!(output.starts_with("{\"t\":3}\n{\"t\":0,\"ages\":2}\n"), "{output}");
-    assert!(output.contains("moves from revision 7 to 9"), "{output}");
+async fn an_export_is_exact_or_refuses_a_row_by_name() {
+    let zoned = r#""2027-01-09T13:00:00.50+01:00[Europe/Berlin]""#;
+    for (option, r#type, value, expected) in [
+        ("--primary-key=id", "text", r#""=1+1""#, r#"1,"=1+1""#),
+        ("--primary-key=id", "text", r#""a\u0000b""#, "error: the column c of the row t 1 has"),
+        ("--output=json", "text", r#""a\u0000\u009b""#, r#"{"id":1,"c":"a\u0000\u009b"}"#),
+        ("--primary-key=id", "json", r#""\ud800""#, r#"1,"""\ud800""""#),
+        ("--primary-key=id", "integer", "1.5", "error: the column c is not of its type integer"),
+        ("--primary-key=id", "boolean", "", "error: the column c is missing from the row t 1"),
+        ("--missing-as-null", "boolean", "", "1,"),
+        ("--output=json", "boolean", "", r#"{"id":1}"#),
+        ("--primary-key=id", "bytes", r#""AP8Q""#, r#"1,"\x00ff10""#),
+        ("--output=json", "bytes", "[0,255]", r#"{"id":1,"c":"\\x00ff"}"#),
+        ("--primary-key=id", "time", zoned, &format!("1,{zoned}")),
+        ("--utc", "time", zoned, r#"1,"2027-01-09T12:00:00.5Z""#),
+        ("--primary-key=id", "time", "[2027,9]", r#"1,"2027-01-09""#),
+        (
+            "--primary-key=id",
+            "time",
+            "[2027,9,6,30,0,0,-5,-30,0]",
+            r#"1,"2027-01-09T06:30:00-05:30""#,
+        ),
+    ] {
+        let output = with_column(&["table", "export", "t", option], r#type, &[value]).await;
+        let line = output.lines().last().unwrap();
+        let is_error = expected.starts_with("error") && output.starts_with(expected);
+        assert!(is_error || line == expected, "{value}: {output}");
+    }
 }
 
 #[tokio::test]
-async fn a_saved_file_has_the_tables_that_were_read_before_the_snapshot_moved() {
-    let mut replies = replies();
-    replies.push(json(r#"{"revision":9,"items":[]}"#));
-    replies.push(replies[1].clone());
-    let directory = tempfile::tempdir().unwrap();
-    let file = directory.path().join("saved.db");
-    let script = "SELECT count(*) FROM t; SELECT count(*) FROM ages";
-    let output = sql(&["--save", file.to_str().unwrap(), script], replies).await;
-    assert!(output.contains("2 tables of revision 9 saved"), "{output}");
+async fn a_table_is_read_again_if_a_late_row_changes_its_columns() {
+    let pages = [
+        page(1, &[r#"{"c":"x","next":"no"}"#; 1000], Some("cursor")),
+        page(1001, &[r#"{"c":[1],"late":2}"#], None),
+    ];
+    let replies = [&[catalog(&json!({}))][..], &pages, &pages].concat();
+    let output = hearth(&["table", "export", "t"], replies).await;
+    let lines = Vec::from_iter(output.lines());
+    assert_eq!(lines.len(), 1002, "{output}");
+    assert_eq!(lines[..2], [r#""id","c","next","late""#, r#"1,"""x""","no","#]);
+    assert_eq!(lines[1001], r#"1001,"[1]",,2"#);
 }
 
-/// The search gets only statements that SQLite has accepted, but must not depend on that.
 #[test]
-fn no_sequence_of_tokens_makes_the_search_panic() {
-    let words = "( ) ( ) , . * - + / || ->> = < not in between and as cast sum date strftime order by range \
-        select from case end over collate c 1.5 '2030-01-31' '5'";
-    let words = Vec::from_iter(words.split(' '));
-    let names = &BTreeSet::new();
-    let mut rng = StdRng::seed_from_u64(1);
-    for _ in 0..5000 {
-        let sql =
-            Vec::from_iter((0..rng.random_range(1..12)).map(|_| *words.choose(&mut rng).unwrap()))
-                .join(" ");
-        let tokens = &Tokens::new(&sql);
-        statement::warning(tokens);
-        dialect::hints(tokens);
-        drop(dialect::check_casts(tokens));
-        for r#type in [ColumnType::Integer, ColumnType::Decimal, ColumnType::Time] {
-            let rows = Rows::new([("c", r#type)]);
-            let column = rows.visible_columns().next().unwrap();
-            ColumnUse {
-                table: "t",
-                rows: 1,
-                column,
-                tokens,
-                read_columns: names,
-                read_tables: names,
-            }
-            .warnings();
-        }
-    }
+fn the_directory_is_private_and_is_removed() {
+    let duckdb = Duckdb::new().unwrap();
+    let directory = duckdb.directory().to_owned();
+    assert_eq!(directory.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    drop(duckdb);
+    assert!(!directory.exists());
 }
 
-#[tokio::test]
-async fn a_column_name_may_be_longer_than_a_format_can_pad() {
-    let output = sql(&[&format!("SELECT length('{}')", "x".repeat(70_000))], replies()).await;
-    assert!(output.ends_with(" 70000\n"));
+#[test]
+fn a_name_stays_within_its_quotes_and_its_line() {
+    assert_eq!(identifier("a\";\n.shell x"), r#""a"";\n.shell x""#);
 }

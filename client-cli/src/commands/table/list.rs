@@ -5,12 +5,12 @@ use hearth_client::list::{ListOptions, PAGE_KEYS_MAX};
 use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
 
 use super::{check_key_length, describe_indexes};
-use crate::data::flat::{FlatTable, Flattener};
+use crate::data::column::Column;
+use crate::data::flat::FlatTable;
 use crate::data::moment::PastArgs;
 use crate::data::printer::{Printer, print_record};
-use crate::data::rows::{Cell, Column};
+use crate::data::rows::Cell;
 use crate::data::tables::require_table;
-use crate::data::time::TimeStyle;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
@@ -125,9 +125,9 @@ impl Get {
             return print_rows(flat, output);
         }
         print_warnings(&flat, output);
-        let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
-        let names = flat.rows.names();
-        flat.rows.for_each(|cells| print_record(&names, &to_readable(&columns, cells), output))
+        let columns = Vec::from_iter(flat.flattener.columns().cloned());
+        let names = flat.names();
+        flat.for_each(|cells| print_record(&names, &to_readable(&columns, cells), output))
     }
 }
 
@@ -162,7 +162,7 @@ async fn read_rows(
     mut query: RowQuery,
     mut rows_max: u64,
 ) -> Result<FlatTable, Failure> {
-    let mut flattener = Flattener::new(table)?;
+    let mut flat = FlatTable::new(table)?;
     loop {
         query.limit = Some(u16::try_from(rows_max).unwrap_or(u16::MAX).min(PAGE_KEYS_MAX));
         let page = client.table_rows(&table.prefix, &query).await?;
@@ -172,11 +172,11 @@ async fn read_rows(
                 (None, Some(bytes)) => &bytes.0,
                 (None, None) => b"null",
             };
-            flattener.push(item.key.as_bytes(), value)?;
+            flat.push(item.key.as_bytes(), value)?;
         }
         rows_max = rows_max.saturating_sub(page.items.len() as u64);
         if page.next.is_none() || rows_max == 0 {
-            return Ok(flattener.finish());
+            return Ok(flat);
         }
         query.revision = query.index.is_none().then_some(page.revision);
         query.after = page.next;
@@ -185,9 +185,9 @@ async fn read_rows(
 
 fn print_rows(mut flat: FlatTable, output: &mut Output<'_>) -> Result<(), Failure> {
     print_warnings(&flat, output);
-    let columns = Vec::from_iter(flat.rows.visible_columns().cloned());
-    let mut printer = Printer::new(output.format.into(), flat.rows.names());
-    flat.rows.for_each(|cells| match output.format {
+    let columns = Vec::from_iter(flat.flattener.columns().cloned());
+    let mut printer = Printer::new(output.format.into(), flat.names());
+    flat.for_each(|cells| match output.format {
         Format::Json => printer.row(cells, output),
         Format::Table => printer.row(&to_readable(&columns, cells), output),
     })?;
@@ -195,14 +195,17 @@ fn print_rows(mut flat: FlatTable, output: &mut Output<'_>) -> Result<(), Failur
 }
 
 fn print_warnings(flat: &FlatTable, output: &mut Output<'_>) {
-    flat.warnings().cloned().chain(flat.type_warnings()).for_each(|warning| output.note(&warning));
+    let flattener = &flat.flattener;
+    let warnings =
+        flattener.renamed().chain(flattener.malformed()).chain(flattener.type_problems());
+    warnings.for_each(|warning| output.note(&warning));
 }
 
 /// Decodes bytes, and the times that are arrays. The text of a time keeps its offset and its zone.
 fn to_readable<'a>(columns: &[Column], cells: &'a [Cell<'_>]) -> Vec<Cell<'a>> {
     let readable = columns.iter().zip(cells).map(|(column, cell)| match cell {
         Cell::Text(_) if column.info.r#type == ColumnType::Time => cell.clone(),
-        _ => column.decode(cell, TimeStyle::Rfc3339).into_owned(),
+        _ => column.decode(cell).into_owned(),
     });
     readable.collect()
 }

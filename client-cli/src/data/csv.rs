@@ -1,0 +1,67 @@
+//! The CLI's CSV: RFC 4180, with LF at the end of a line.
+//!
+//! As PostgreSQL expects, only null is an empty field without quotes. All text has quotes, so that no
+//! reader takes it for null, a number, or PostgreSQL's end marker `\.`. The crate csv cannot tell
+//! null from empty text.
+
+use std::borrow::Borrow;
+
+use super::rows::Cell;
+use crate::support::failure::Failure;
+use crate::support::output::Output;
+
+/// The first line of an export of ages.
+pub(crate) const AGES_HEADER: &str = "name,age\n";
+/// A spreadsheet computes a cell that begins with one of these, even in quotes.
+const FORMULA_STARTS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
+
+/// Appends the exact cells and a line end.
+pub(crate) fn push_row<'a>(
+    line: &mut String,
+    cells: impl IntoIterator<Item = impl Borrow<Cell<'a>>>,
+) {
+    for (position, cell) in cells.into_iter().enumerate() {
+        if position > 0 {
+            line.push(',');
+        }
+        let cell: &Cell<'a> = cell.borrow();
+        let text = cell.to_text().unwrap_or_default();
+        match cell {
+            Cell::Null | Cell::Absent | Cell::Boolean(_) | Cell::Number(_) => line.push_str(&text),
+            _ if text.contains('"') => line.extend(["\"", &text.replace('"', "\"\""), "\""]),
+            _ => line.extend(["\"", &text, "\""]),
+        }
+    }
+    line.push('\n');
+}
+
+/// Returns a line for a spreadsheet. Text that could run as a formula gets a leading apostrophe.
+pub(crate) fn spreadsheet_row(cells: &[Cell<'_>]) -> String {
+    let harmless = cells.iter().map(|cell| match (cell, cell.to_text()) {
+        (Cell::Text(_) | Cell::Nested(_), Some(text)) if may_be_formula(&text) => {
+            Cell::Text(format!("'{text}").into())
+        }
+        _ => cell.clone(),
+    });
+    let mut line = String::new();
+    push_row(&mut line, harmless);
+    line
+}
+
+/// Some programs first remove white space and control characters.
+fn may_be_formula(text: &str) -> bool {
+    let trimmed = text.trim_start_matches(|it: char| it.is_whitespace() || it.is_control());
+    text.starts_with(['\t', '\r']) || trimmed.starts_with(FORMULA_STARTS)
+}
+
+/// Returns the line of an export of ages.
+pub(crate) fn age_row(name: &str, age: u8) -> String {
+    let mut line = String::new();
+    push_row(&mut line, [Cell::Text(name.into()), Cell::Number(age.to_string().into())]);
+    line
+}
+
+/// Prints whole lines, if there are any. They stay exact, except that a terminal gets no control character.
+pub(crate) fn print(lines: &str, output: &mut Output<'_>) -> Result<(), Failure> {
+    lines.strip_suffix('\n').map_or(Ok(()), |lines| output.line(lines))
+}
