@@ -7,6 +7,9 @@
 //!
 //! Sequenced keys may exceed the limits, so that ordinary ones cannot crowd them out. A new sequence
 //! may use an eighth more memory, and an existing one, whose reply may grow, a quarter more.
+//!
+//! One batch can have a thousand keys, so a loop of batches would fill the table within seconds, and
+//! block every other client for a whole window. Batches may therefore add entries only to its first half.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 
@@ -14,6 +17,7 @@ use hearthdb_state::command::Command;
 use hearthdb_state::command::context::principal_share;
 use hearthdb_state::command::op::{Idempotency, IdempotencyKey};
 use hearthdb_state::state::contents::State;
+use hearthdb_state::state::idempotency_table::ENTRY_OVERHEAD_BYTES;
 use hearthdb_state::types::write_outcome::ProposeError;
 
 use crate::clock::cluster_clock::Clock;
@@ -26,6 +30,40 @@ pub(crate) struct IdempotencyLimits {
     pub(crate) bytes_max: u64,
     /// Maximum number of cached responses.
     pub(crate) keys_max: u64,
+}
+
+/// Upper bound on the size of the reply to an operation of a batch, unless that has failed.
+const BATCH_REPLY_BYTES: u64 = 16;
+
+impl IdempotencyLimits {
+    /// Returns the positions of those of a batch's `keys` for which the first half of the table has no
+    /// room. Retries always fit. Any node can tell, except for the writes that it has yet to apply.
+    pub(crate) fn beyond_batch_share(
+        self,
+        state_handle: &StateHandle,
+        now_ms: u64,
+        principal: Option<&str>,
+        keys: &[&IdempotencyKey],
+    ) -> Vec<usize> {
+        let longest = keys.iter().map(|key| key.as_str().len()).max().unwrap_or(0);
+        let key_bytes = principal.map_or(0, str::len) + longest;
+        let entry_bytes = ENTRY_OVERHEAD_BYTES + BATCH_REPLY_BYTES + key_bytes as u64;
+        let (entries, bytes) = state_handle.idempotency_usage();
+        let free_entries = i128::from(self.keys_max / 2) - i128::from(entries);
+        let free_bytes = i128::from(self.bytes_max / 2) - i128::from(bytes);
+        let room = free_entries.min(free_bytes / i128::from(entry_bytes));
+        let room = usize::try_from(room.max(0)).unwrap_or(usize::MAX);
+        if keys.len() <= room {
+            return Vec::new();
+        }
+        let beyond = state_handle.with_state(|state| {
+            let expired = state.cached_responses.expired(now_ms).take(keys.len()).count();
+            let new = (0..keys.len()).filter(|it| state.needs_new_entry(principal, keys[*it]));
+            new.skip(room + expired).collect()
+        });
+        // Without a state, the node cannot tell. The leader still enforces the whole limit.
+        beyond.unwrap_or_default()
+    }
 }
 
 /// Highest usage level that has been logged. Each level is logged once, until usage is low again.
@@ -202,6 +240,29 @@ mod tests {
             let next = write(&sequenced_key(sequence, 2));
             let result = quota.check(&StateHandle::new(Arc::new(state)), &Clock::new(None), &next);
             assert_eq!(result.is_ok(), accepted.contains(&case), "{case:?}");
+        }
+    }
+
+    #[test]
+    fn batches_add_entries_only_to_the_first_half_of_the_table() {
+        let mut state = State::default();
+        set_level(&mut state, 10);
+        apply_at(&mut state, 2, 1000, write("a"));
+        apply_at(&mut state, 3, 11_000, write(&sequenced_key(1, 1)));
+        let bytes = state.cached_responses.memory_bytes();
+        let state_handle = StateHandle::new(Arc::new(state));
+        let keys = ["b", "a", "c", &sequenced_key(1, 2), &sequenced_key(2, 1)];
+        let keys = keys.map(|key| key.parse::<IdempotencyKey>().unwrap());
+        for (bytes_max, keys_max, now_ms, expected) in [
+            (u64::MAX, 10, 11_000, &[][..]),
+            (u64::MAX, 6, 11_000, &[2, 4]),
+            (2 * bytes, u64::MAX, 11_000, &[0, 2, 4]),
+            // The response to "a" has expired.
+            (2 * bytes, u64::MAX, 61_000, &[2, 4]),
+        ] {
+            let limits = IdempotencyLimits { bytes_max, keys_max };
+            let beyond = limits.beyond_batch_share(&state_handle, now_ms, None, &keys.each_ref());
+            assert_eq!(beyond, expected, "{limits:?} at {now_ms}");
         }
     }
 

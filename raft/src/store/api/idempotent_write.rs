@@ -7,11 +7,26 @@ use hearthdb_state::command::context::WriteContext;
 use hearthdb_state::command::op::{IdempotencyKey, Op};
 use hearthdb_state::types::write_outcome::CommittedWrite;
 
+use crate::consensus::idempotency_quota::IdempotencyLimits;
 use crate::store::RaftStore;
 use crate::store::api::write::Delivery;
 use crate::store::errors::WriteError;
 
 impl RaftStore {
+    /// Returns the positions of those of a batch's `keys` that must be refused, because batches may
+    /// fill only half of the idempotency table.
+    pub fn keys_beyond_batch_share(
+        &self,
+        principal: Option<&str>,
+        keys: &[&IdempotencyKey],
+    ) -> Vec<usize> {
+        let limits = IdempotencyLimits {
+            bytes_max: self.options.idempotency_bytes_max,
+            keys_max: self.options.idempotency_keys_max,
+        };
+        limits.beyond_batch_share(&self.state, self.now_ms(), principal, keys)
+    }
+
     /// Performs an idempotent write through the leader. Repeated calls with the same `key` and
     /// operation return the first call's response for as long as it is cached (see
     /// [`StoreOptions::idempotency_window`](crate::StoreOptions::idempotency_window)).

@@ -36,6 +36,13 @@ impl State {
         self.cached_responses.contains_unexpired(&key.scoped_to(principal), self.clock_ms)
     }
 
+    /// Returns whether a write with `key` would add an entry, instead of replaying or replacing one.
+    pub fn needs_new_entry(&self, principal: Option<&str>, key: &IdempotencyKey) -> bool {
+        let key = key.scoped_to(principal);
+        self.cached_responses.get(&key).is_none()
+            && self.superseded_responses(&key).next().is_none()
+    }
+
     /// Returns the scoped `key` without its number, if it is sequenced at this feature level.
     pub fn sequence_of<'a>(&self, key: &'a str) -> Option<&'a str> {
         IdempotencyKey::sequence_of(key).filter(|_| self.feature_level() >= LEVEL_10)

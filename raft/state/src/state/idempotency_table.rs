@@ -223,6 +223,12 @@ impl IdempotencyTable {
         self.get(key).is_some_and(|entry| entry.expires_at_ms() > clock_ms)
     }
 
+    /// Returns the oldest entries that have expired at `clock_ms`. The next write evicts them.
+    pub fn expired(&self, clock_ms: u64) -> impl Iterator<Item = &IdempotencyEntry> {
+        let entries = self.by_revision.iter().map(|oldest| &oldest.0);
+        entries.take_while(move |entry| entry.expires_at_ms() <= clock_ms)
+    }
+
     /// Returns the expiry time of the oldest entry.
     pub fn oldest_expires_at_ms(&self) -> Option<u64> {
         self.by_revision.get_min().map(|oldest| oldest.0.expires_at_ms())

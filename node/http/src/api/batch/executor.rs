@@ -21,7 +21,9 @@ use hearthdb_state::types::write_outcome::CommittedWrite;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
-use crate::api::batch::results::{failed_result, not_found, precondition_failed, written_result};
+use crate::api::batch::results::{
+    failed_result, idempotency_share_full, not_found, precondition_failed, written_result,
+};
 use crate::api::txn;
 use crate::extract::encoding::ValueEncoding;
 use crate::extract::session;
@@ -52,6 +54,8 @@ pub(super) struct ValidatedOp {
     pub(super) target: OpTarget,
     /// The write to perform, or `None` for a read.
     pub(super) write: Option<(Op, Option<IdempotencyKey>)>,
+    /// Whether the idempotency table has no room for the write's key.
+    pub(super) is_beyond_share: bool,
 }
 
 impl ValidatedOp {
@@ -223,6 +227,7 @@ impl<'a> BatchExecutor<'a> {
                 continue;
             }
             let result = match &task.write {
+                Some(_) if task.is_beyond_share => Err(idempotency_share_full()),
                 Some((op, idempotency_key)) => {
                     self.write(op, idempotency_key.as_ref(), &mut min_revision).await
                 }

@@ -21,6 +21,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hearthdb_api::batch::{BODY_BYTES_MAX, BatchResponse, OPERATIONS_MAX};
 #[cfg(test)]
 use hearthdb_api::schema::TimeToLive;
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::pacer::Cost;
@@ -204,7 +205,7 @@ pub(crate) async fn apply(
     let store = caller.store().await?;
     let ReceivedBody { bytes, mut reservation } =
         receive(&caller, "body", &head.headers, body, BODY_BYTES_MAX).await?;
-    let tasks = parse_batch(&bytes, options.idempotency_key.as_ref())?;
+    let mut tasks = parse_batch(&bytes, options.idempotency_key.as_ref())?;
     for (index, task) in tasks.iter().enumerate() {
         authorize_update(&caller, &format!("operations[{index}]"), task.target.name()).await?;
     }
@@ -227,10 +228,23 @@ pub(crate) async fn apply(
     caller.pace(cost).await?;
     options.context.bulk = caller.is_bulk();
     let _permit = caller.admit(Work::Batch { operations: tasks.len() }).await?;
+    mark_beyond_share(store, caller.principal_name(), &mut tasks);
     let executor = BatchExecutor::new(&caller, options, encoding, reservation, read_bytes);
     let results = BatchResponse { results: executor.run(&tasks).await };
     let response = executor.into_reservation().into_response(&results)?;
     Ok((data_headers(store, store.revision()), response).into_response())
+}
+
+/// Marks the writes whose idempotency keys would exceed the share of batches in that table.
+fn mark_beyond_share(store: &RaftStore, principal: Option<&str>, tasks: &mut [ValidatedOp]) {
+    let keyed = tasks.iter_mut().filter_map(|ValidatedOp { write, is_beyond_share, .. }| {
+        let (_, key) = write.as_ref()?;
+        Some((key.as_ref()?, is_beyond_share))
+    });
+    let (keys, mut marks): (Vec<_>, Vec<_>) = keyed.unzip();
+    for position in store.keys_beyond_batch_share(principal, &keys) {
+        *marks[position] = true;
+    }
 }
 
 /// Parses the operations in `body`. Writes without their own idempotency key derive one from `key`.
@@ -254,7 +268,7 @@ fn parse_batch(body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<Validate
         let field = format!("operations[{index}]");
         let (target, write) = operation.validate(&field)?;
         let Some((op, own_key)) = write else {
-            return Ok(ValidatedOp { target, write: None });
+            return Ok(ValidatedOp { target, write: None, is_beyond_share: false });
         };
         let invalid = |reason| invalid_body(format!("{field}: idempotency_key: {reason}"));
         let key = match own_key.or_else(|| key.map(|key| derive_idempotency_key(key, index))) {
@@ -263,7 +277,7 @@ fn parse_batch(body: &[u8], key: Option<&IdempotencyKey>) -> Result<Vec<Validate
             }
             key => key.map(|key| key.parse()).transpose().map_err(invalid)?,
         };
-        Ok(ValidatedOp { target, write: Some((op, key)) })
+        Ok(ValidatedOp { target, write: Some((op, key)), is_beyond_share: false })
     });
     tasks.collect()
 }

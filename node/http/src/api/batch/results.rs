@@ -8,6 +8,12 @@ pub(super) fn not_found() -> Problem {
     Problem::new(Code::KeyNotFound, "the key does not exist")
 }
 
+pub(super) fn idempotency_share_full() -> Problem {
+    let detail = "batches may fill only half of the idempotency table, and take an entry for each write. \
+        Retry later, send a transaction, which takes one entry, or raise idempotency.bytes_max";
+    Problem::new(Code::IdempotencyFull, detail)
+}
+
 pub(super) fn precondition_failed(current: Option<u64>) -> Problem {
     let detail = match current {
         Some(revision) => format!("the key has revision {revision}"),
