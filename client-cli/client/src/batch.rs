@@ -46,6 +46,8 @@ pub struct Operation {
     exists: Option<bool>,
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    idempotency_key: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -62,7 +64,7 @@ struct BatchRequest<'a> {
 
 impl Operation {
     fn new(body: Body) -> Self {
-        Self { body, exists: None, revision: None }
+        Self { body, exists: None, revision: None, idempotency_key: None }
     }
 
     /// Sets a key unconditionally.
@@ -102,6 +104,14 @@ impl Operation {
                 Condition::Revision(revision) => (None, Some(revision)),
             };
         }
+        self
+    }
+
+    /// Gives a write its own idempotency key, instead of the one that the server derives from the key
+    /// of the request.
+    #[must_use]
+    pub fn idempotency_key(mut self, key: &IdempotencyKey) -> Self {
+        self.idempotency_key = Some(key.as_str().to_owned());
         self
     }
 

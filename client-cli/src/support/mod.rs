@@ -1,6 +1,7 @@
 //! Code shared by several subcommands: flags, output, failures, files and child processes.
 
 pub mod arguments;
+pub(crate) mod bulk_write;
 pub(crate) mod confirm;
 pub mod connection;
 pub mod context_file;

@@ -1,21 +1,21 @@
 //! Deletes a prefix of any size.
 
-use std::time::{Duration, Instant};
-
 use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Op, Range, Txn, TxnOpResult};
+use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 
+use super::bulk_write::send;
 use super::failure::Failure;
-use super::import::{progress_bar, without_idempotency_key};
+use super::import::without_idempotency_key;
 use super::output::Output;
+use super::progress::Progress;
 use super::text::format_count;
 
-/// The number of keys in a page, which other writes wait for.
-const PAGE_KEYS: u64 = 1000;
-/// Interval at which the progress is shown without a terminal.
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
+/// Number of pages whose ends are listed together. A list makes the node take a view of its state, and
+/// the next delete then copies every tree node that it changes.
+const LISTED_PAGES_MAX: usize = 32;
 
 /// The pages that were deleted.
 #[derive(Default)]
@@ -24,6 +24,16 @@ pub(crate) struct Deletion {
     /// The revisions of the first page and the last.
     pub(crate) first_revision: u64,
     pub(crate) last_revision: u64,
+}
+
+impl Deletion {
+    fn add(&mut self, keys: u64, revision: u64) {
+        if self.keys == 0 {
+            self.first_revision = revision;
+        }
+        self.keys += keys;
+        self.last_revision = revision;
+    }
 }
 
 /// Deletes the keys with `prefix` in their order, and shows the progress. None is left at the last revision.
@@ -35,54 +45,54 @@ pub(crate) async fn delete_in_pages(
     let first =
         ListOptions { prefix: prefix.to_owned(), page_keys_max: Some(1), ..ListOptions::default() };
     let total = client.kv_list(&ListOptions { count: true, ..first.clone() }).await?.count;
-    let total = total.unwrap_or_default();
-    let bar = progress_bar(total, "keys");
-    let page_end = ListOptions { offset: PAGE_KEYS, ..first };
-    let mut reported = Instant::now();
+    let progress = Progress::new(total.unwrap_or_default(), "keys deleted");
     let mut deletion = Deletion::default();
+    delete_all(client, &first, &mut deletion, progress, output).await.inspect_err(|_| {
+        output.note(&format!(
+            "the delete is incomplete, after at least {}. To continue it, repeat the command",
+            format_count(deletion.keys, "key")
+        ));
+    })?;
+    Ok(deletion)
+}
+
+/// `first` lists the first key of the prefix.
+async fn delete_all(
+    client: &Client,
+    first: &ListOptions,
+    deletion: &mut Deletion,
+    mut progress: Progress,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
     loop {
-        let page = delete_page(client, &page_end).await.inspect_err(|_| {
-            bar.finish_and_clear();
-            let keys = format_count(deletion.keys, "key");
-            output.note(&format!("the delete is incomplete, after at least {keys}. To continue it, repeat the command"));
-        })?;
-        if deletion.keys == 0 {
-            deletion.first_revision = page.revision;
+        let keys_before = deletion.keys;
+        for end in list_page_ends(client, first).await? {
+            let range = Range { prefix: Some(first.prefix.clone()), start: None, end: Some(end) };
+            let response = send(client, &Txn::unconditional([Op::DeleteRange(range)])).await?;
+            if let [TxnOpResult::DeleteRange { deleted, .. }] = response.results[..] {
+                deletion.add(deleted, response.revision);
+            }
+            progress.set(deletion.keys, output);
         }
-        deletion.keys += page.keys;
-        deletion.last_revision = page.revision;
-        if page.is_last {
-            bar.finish_and_clear();
-            return Ok(deletion);
-        }
-        bar.set_position(deletion.keys);
-        if bar.is_hidden() && reported.elapsed() >= LINE_INTERVAL {
-            output.note(&format!("deleted {} of {total} keys", deletion.keys));
-            reported = Instant::now();
+        // At most one page is left. Or the text of a key that is not UTF-8 precedes all keys, and
+        // would be the end of the first page forever.
+        if deletion.keys == keys_before {
+            break;
         }
     }
-}
-
-struct DeletedPage {
-    keys: u64,
-    revision: u64,
-    is_last: bool,
-}
-
-/// Deletes the keys before the one that `page_end` lists, or all if there is none.
-async fn delete_page(client: &Client, page_end: &ListOptions) -> Result<DeletedPage, Failure> {
-    let prefix = &page_end.prefix;
-    if let Some(end) = client.kv_list(page_end).await?.items.pop() {
-        let range = Range { prefix: Some(prefix.clone()), start: None, end: Some(end.key) };
-        let txn = Txn::unconditional([Op::DeleteRange(range)]);
-        let response = client.txn(&txn, Some(&IdempotencyKey::random())).await;
-        let response = response.map_err(without_idempotency_key)?;
-        // The text of a key that is not UTF-8 may precede all keys, and would then be the end forever.
-        if let [TxnOpResult::DeleteRange { deleted: keys @ 1.., .. }] = response.results[..] {
-            return Ok(DeletedPage { keys, revision: response.revision, is_last: false });
-        }
-    }
-    let response = client.kv_delete_prefix(prefix, Some(&IdempotencyKey::random())).await;
+    let response = client.kv_delete_prefix(&first.prefix, Some(&IdempotencyKey::random())).await;
     let response = response.map_err(without_idempotency_key)?;
-    Ok(DeletedPage { keys: response.deleted, revision: response.revision, is_last: true })
+    deletion.add(response.deleted, response.revision);
+    Ok(())
+}
+
+/// Returns the key that follows each of the first full pages.
+async fn list_page_ends(client: &Client, first: &ListOptions) -> Result<Vec<String>, Failure> {
+    let mut ends = Vec::new();
+    for pages in 1..=LISTED_PAGES_MAX {
+        let list = ListOptions { offset: (pages * BULK_PAGE_ROWS_MAX) as u64, ..first.clone() };
+        let Some(end) = client.kv_list(&list).await?.items.pop() else { break };
+        ends.push(end.key);
+    }
+    Ok(ends)
 }

@@ -63,6 +63,14 @@ open_enum! {
         DateTimeArray,
         /// A date, a time and an offset as an array of 9 numbers.
         OffsetDateTimeArray,
+        /// A date as in `2030-01-31`.
+        DateText,
+        /// A time as in `2030-01-31 14:00:00.0`, like the readable form of the crate time.
+        DateTimeSpaced,
+        /// A time as in `2030-01-31 14:00:00.0 +01:00:00`.
+        OffsetDateTimeSpaced,
+        /// Text that is a UUID, in lowercase and with hyphens.
+        Uuid,
     }
 }
 

@@ -13,22 +13,27 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::{StreamExt, TryStreamExt, stream};
-use hearth_client::batch::{OPERATIONS_MAX, Operation};
+use hearth_client::batch::{BatchOpResult, OPERATIONS_MAX, Operation};
 use hearth_client::client::Client;
-use hearth_client::error::Code;
+use hearth_client::error::{Code, Problem};
 use hearth_client::fence::InvalidFence;
+use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::Consistency;
 use hearth_client::locks::LockRequest;
 use hearth_client::sessions::{NewSession, Session};
+use hearthdb_store::backend::SequencedKey;
 use serde::Serialize;
 
 use self::rows::AgeLists;
+use crate::import::input::Input;
 use crate::support::arguments::FenceArgs;
+use crate::support::bulk_write::to_idempotency_key;
 use crate::support::failure::Failure;
 use crate::support::import::{
-    Input, is_temporary, progress_bar, quote, repeat_advice, write_batch, write_failure,
+    is_temporary, quote, repeat_advice, without_idempotency_key, write_failure,
 };
 use crate::support::output::Output;
+use crate::support::progress::{Progress, progress_bar};
 use crate::support::text::format_count;
 
 mod rows;
@@ -40,11 +45,11 @@ const SESSION_TTL: Duration = Duration::from_secs(10);
 /// Number of lists that are read concurrently.
 const READS_IN_FLIGHT: usize = 32;
 
-/// Appends the ages from a CSV file. Repeating an import adds nothing twice.
+/// Appends the ages from a CSV or JSON file. Repeating an import adds nothing twice.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Each row is a name and an age, as PostgreSQL's COPY … CSV writes them. The \
-        header name,age is optional. The rows are held in memory, and nothing is written unless \
+    after_help = "The input is CSV, a JSON array or JSON lines, with the columns name and age. CSV \
+        with only those two needs no header. The rows are held in memory, and nothing is written unless \
         all are valid. Their order and duplicates are preserved.\n\n\
         The stored list of each name is compared with its ages in the input. If the input starts \
         with the stored list, the remaining ages are appended. If the stored list starts with the \
@@ -78,7 +83,7 @@ impl Import {
     /// Checks the input, appends the missing ages and prints their number.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        let lists = Input::parse(&self.file, rows::read)?;
+        let lists = Input::parse(&self.file, output, rows::read)?;
         let new_session = NewSession {
             ttl: SESSION_TTL,
             name: format!("hearth age import (process {})", std::process::id()),
@@ -144,7 +149,8 @@ impl Import {
             output.note(&format!("skipping {name:?}, which already has other ages"));
         }
         counts.added = pending.iter().map(|(_, ages)| ages.len()).sum();
-        append(client, pending, counts.added).await.inspect_err(|failure| {
+        let appended = append(client, pending, counts.added, output).await;
+        appended.inspect_err(|failure| {
             // The next run acquires `LOCK` again, but not the lock in `--fence`.
             let has_lost_own_lock =
                 failure.code() == Code::LockLost.as_str() && !self.fencing.is_set();
@@ -181,21 +187,41 @@ fn missing_ages(ages: &[u8], stored: impl ExactSizeIterator<Item = u8>) -> Optio
 }
 
 /// Appends the `total` ages in `pending`, in batches that have at most one age per name.
-async fn append(client: &Client, mut pending: Pending<'_>, total: usize) -> Result<(), Failure> {
-    let bar = progress_bar(total as u64, "ages");
+async fn append(
+    client: &Client,
+    mut pending: Pending<'_>,
+    total: usize,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    let mut progress = Progress::new(total as u64, "ages");
     while !pending.is_empty() {
         let batch: Vec<_> = pending.drain(..pending.len().min(OPERATIONS_MAX)).collect();
-        let operations: Vec<_> =
-            batch.iter().map(|(name, ages)| Operation::append_age(*name, ages[0])).collect();
-        let results = write_batch(client, &operations).await?;
-        for (result, (name, ages)) in results.into_iter().zip(batch) {
-            result.map_err(|problem| write_failure(name, problem))?;
-            if ages.len() > 1 {
-                // Long lists stay at the front, so that they share batches with the short ones.
-                pending.push_front((name, &ages[1..]));
-            }
+        append_first_ages(client, &batch).await?;
+        progress.add(batch.len() as u64, output);
+        for (name, ages) in batch.into_iter().filter(|(_, ages)| ages.len() > 1) {
+            // Long lists stay at the front, so that they share batches with the short ones.
+            pending.push_front((name, &ages[1..]));
         }
-        bar.inc(operations.len() as u64);
+    }
+    Ok(())
+}
+
+/// Appends the first age of each list. A transaction cannot append, so each has its own idempotency
+/// key. Those are sequenced, so that a batch replaces the cached responses of the one before it.
+async fn append_first_ages(client: &Client, lists: &[(&str, &[u8])]) -> Result<(), Failure> {
+    let keys = Vec::from_iter(lists.iter().map(|_| SequencedKey::acquire()));
+    let mut operations = Vec::new();
+    for ((name, ages), key) in lists.iter().zip(&keys) {
+        let append = Operation::append_age(*name, ages[0]);
+        operations.push(append.idempotency_key(&to_idempotency_key(key)?));
+    }
+    // No operation uses the key of the request, but the client retries only with one.
+    let results = client.batch(&operations, Some(&IdempotencyKey::random())).await;
+    for (result, (name, _)) in results.map_err(without_idempotency_key)?.into_iter().zip(lists) {
+        if let BatchOpResult::Failed { status, code, detail, retryable, outcome, .. } = result {
+            let problem = Problem { detail, retryable, outcome, ..Problem::new(status, &code) };
+            return Err(write_failure(name, Box::new(problem)));
+        }
     }
     Ok(())
 }

@@ -1,117 +1,95 @@
-//! Reads rows of a name and an age, as PostgreSQL's `COPY … TO … CSV` writes them.
+//! Reads rows of a name and an age.
 
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, Read};
 
-use csv::{ReaderBuilder, StringRecord};
 use hearth_client::limits::NAME_BYTES_MAX;
+use hearthdb_api::columns::ColumnType;
+use hearthdb_store::schema::convert::{DecimalMark, Source, Spelling, convert};
 
 use crate::commands::age::put::parse_age;
-use crate::support::import::{Input, quote};
+use crate::import::csv::{self, Dialect};
+use crate::import::input::Input;
+use crate::import::json::is_json;
+use crate::import::rows::{Format, Row, Value, fold_name};
+use crate::support::import::quote;
 
 const COLUMNS: [&str; 2] = ["name", "age"];
 
 /// The ages of each name, in input order.
 pub(super) type AgeLists = BTreeMap<String, Vec<u8>>;
 
-/// The position within a field.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Quoting {
-    FieldStart,
-    Unquoted,
-    Quoted,
-    /// After a quote that either closes the field or is the first of an escaped pair.
-    AfterQuote,
-}
-
-impl Quoting {
-    /// Returns the position after `byte`, or `None` if RFC 4180 does not allow it here.
-    fn after(self, byte: u8) -> Option<Self> {
-        match (self, byte) {
-            (Self::Quoted, b'"') => Some(Self::AfterQuote),
-            (Self::Quoted, _) | (Self::FieldStart | Self::AfterQuote, b'"') => Some(Self::Quoted),
-            (_, b',' | b'\r' | b'\n') => Some(Self::FieldStart),
-            (Self::Unquoted, b'"') | (Self::AfterQuote, _) => None,
-            _ => Some(Self::Unquoted),
-        }
-    }
-}
-
-/// Fails at malformed quoting, which the `csv` crate accepts by merging fields or rows. Returns all
-/// bytes before the error first, so that it is reported for the right row.
-struct StrictQuotes<R>(R, Quoting);
-
-impl<R: BufRead> Read for StrictQuotes<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let Self(source, quoting) = self;
-        let available = source.fill_buf()?;
-        let mut bytes = 0;
-        for (target, byte) in buffer.iter_mut().zip(available) {
-            let Some(next) = quoting.after(*byte) else {
-                break;
-            };
-            (*target, *quoting) = (*byte, next);
-            bytes += 1;
-        }
-        let is_valid_end = available.is_empty() && *quoting != Quoting::Quoted;
-        if bytes == 0 && !buffer.is_empty() && !is_valid_end {
-            return Err(io::Error::other(
-                "malformed quoting. Enclose the whole field in quotes, and double each quote in it",
-            ));
-        }
-        source.consume(bytes);
-        Ok(bytes)
-    }
-}
-
-/// Reads all of `input`. The error describes the first problem and its row, counting from 1.
-pub(super) fn read(input: Input) -> Result<AgeLists, String> {
-    let reader = ReaderBuilder::new()
-        .has_headers(false)
-        .flexible(true)
-        .from_reader(StrictQuotes(input.reader, Quoting::FieldStart));
+/// Reads all of `input`.
+pub(super) fn read(input: &mut Input) -> Result<AgeLists, String> {
+    let format = detect_format(input)?;
     let mut lists = AgeLists::new();
-    for (row, record) in (1_u64..).zip(reader.into_records()) {
-        input.position.end_entry();
-        let record = record.map_err(|error| match error.kind() {
-            csv::ErrorKind::Utf8 { .. } => {
-                format!("row {row}: invalid UTF-8. Export with ENCODING 'UTF8'")
-            }
-            _ => format!("row {row}: {error}"),
-        })?;
-        // This row cannot be data, because "age" is not a number.
-        if row == 1 && record.iter().map(str::to_ascii_lowercase).eq(COLUMNS) {
-            continue;
-        }
-        if row == 1 && input.has_byte_order_mark {
-            return Err("the input starts with a byte order mark, which may be part of the first \
-                name. Remove it, or export with the header name,age"
-                .to_owned());
-        }
-        let (name, age) = parse_row(&record).map_err(|reason| format!("row {row}: {reason}"))?;
-        lists.entry(name.to_owned()).or_default().push(age);
-    }
+    let is_complete = format.read(input, |_, row| {
+        let (name, age) = parse_row(row, format.decimal_mark())?;
+        lists.entry(name).or_default().push(age);
+        Ok(())
+    })?;
     // The remainder of a truncated row can be valid, as in "Ada,3" from "Ada,36".
-    if !input.position.is_at_line_start() {
-        return Err(
-            "the last row has no newline, so the input may be truncated. Export it again, \
-            or add the newline"
-                .to_owned(),
-        );
+    if !is_complete {
+        let reason = "the last row has no newline, so the input may be truncated. Export it again, \
+            or add the newline";
+        return Err(reason.to_owned());
     }
     Ok(lists)
 }
 
-/// The parser does not distinguish NULL from an empty string, but neither is a valid name or age.
-fn parse_row(record: &StringRecord) -> Result<(&str, u8), String> {
-    let (Some(name), Some(age), None) = (record.get(0), record.get(1), record.get(2)) else {
-        return Err(format!(
-            "expected 2 fields, found {}. Export the columns name and age as CSV",
-            record.len()
-        ));
+/// Without a header, the separator is the one that makes the first row a name and an age.
+fn detect_format(input: &mut Input) -> Result<Format, String> {
+    if is_json(input.rest()) {
+        return Ok(Format::Json);
+    }
+    let without_header = |dialect| Format::Csv {
+        // A name may begin or end with a space.
+        dialect: Dialect { is_padded: false, ..dialect },
+        names: COLUMNS.map(str::to_owned).into(),
     };
-    if name.is_empty() || age.is_empty() {
-        return Err("the name or the age is NULL or empty. Correct or exclude the row".to_owned());
+    let first_row = csv::preview(input).next().map_or("", |(record, _)| record);
+    let (mut valid, mut plausible) = (Vec::new(), None);
+    for (dialect, cells) in Dialect::candidates(first_row) {
+        let [_, age, extra @ ..] = &cells[..] else { continue };
+        plausible.get_or_insert(dialect);
+        let is_age = to_age(Value::Cell(age), without_header(dialect).decimal_mark()).is_ok();
+        if is_age && extra.iter().all(|cell| cell.is_blank()) {
+            valid.push(dialect);
+        }
+    }
+    match valid[..] {
+        [dialect] => Ok(without_header(dialect)),
+        [] => {
+            let format = Format::from_header(input, &COLUMNS)?.or(plausible.map(without_header));
+            format.ok_or_else(|| {
+                "the input has no header with the columns name and age, and its first row is not a \
+                 name and an age. Export those two as CSV or JSON"
+                    .to_owned()
+            })
+        }
+        _ => {
+            Err("several separators make the first row a name and an age. Add a header".to_owned())
+        }
+    }
+}
+
+fn parse_row(row: &Row<'_>, mark: DecimalMark) -> Result<(String, u8), String> {
+    let find = |column: &str| {
+        let mut values =
+            row.iter().filter(|(name, _)| *name == column || fold_name(name) == column);
+        match (values.next(), values.next()) {
+            (Some((_, value)), None) => Ok(*value),
+            (Some(_), Some(_)) => Err(format!("the column {column} appears twice. Remove one")),
+            (None, _) => Err(format!("the column {column} is missing. Add it")),
+        }
+    };
+    let name = match find("name")? {
+        Value::Cell(cell) => cell.text.to_string(),
+        Value::Json(json) => serde_json::from_str::<Option<String>>(json)
+            .map_err(|_| format!("the name is {}, not a string of Unicode", quote(json)))?
+            .unwrap_or_default(),
+    };
+    if name.is_empty() {
+        return Err("the name is NULL or empty. Correct or exclude the row".to_owned());
     }
     if name.len() > NAME_BYTES_MAX {
         return Err(format!(
@@ -119,26 +97,38 @@ fn parse_row(record: &StringRecord) -> Result<(&str, u8), String> {
             name.len()
         ));
     }
-    let age = parse_age(age).map_err(|expected| {
-        format!(
-            "invalid age {}: {expected}. Correct or exclude the row; a header must be name,age",
-            quote(age)
-        )
-    })?;
-    Ok((name, age))
+    Ok((name, to_age(find("age")?, mark)?))
+}
+
+fn to_age(value: Value<'_>, decimal_mark: DecimalMark) -> Result<u8, String> {
+    let source = match value {
+        Value::Json(json) => Source::Json(json),
+        Value::Cell(cell) => Source::Text(&cell.text),
+    };
+    let (Source::Json(text) | Source::Text(text)) = source;
+    if matches!(source, Source::Json("null") | Source::Text("")) {
+        return Err("the age is NULL or empty. Correct or exclude the row".to_owned());
+    }
+    let spelling = Spelling { decimal_mark, ..Spelling::default() };
+    let integer = convert(&ColumnType::Unsigned.into(), source, &spelling).unwrap_or(text.into());
+    parse_age(&integer).map_err(|expected| {
+        format!("invalid age {}: {expected}. Correct or exclude the row", quote(text))
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Cursor;
+    use std::io::{Cursor, sink};
 
     use super::*;
+    use crate::support::output::{self, Output};
 
     /// The output of `COPY … TO STDOUT CSV HEADER` in PostgreSQL 18.6.
     const POSTGRES: &str = include_str!("postgres.csv");
 
-    fn read_bytes(bytes: &[u8]) -> Result<AgeLists, String> {
-        read(Input::new(Cursor::new(bytes.to_vec())).map_err(|error| error.to_string())?)
+    fn read_text(text: &str) -> Result<AgeLists, String> {
+        let mut output = Output::to_writers(output::Format::Table, sink(), sink());
+        Input::parse_reader(Box::new(Cursor::new(text.to_owned())), &mut output, read)
     }
 
     #[test]
@@ -153,8 +143,26 @@ mod tests {
             ("name".to_owned(), vec![4]),
         ]);
         let without_header = POSTGRES.strip_prefix("name,age\n").unwrap();
-        for text in [POSTGRES, without_header, &format!("\u{feff}{POSTGRES}")] {
-            assert_eq!(read_bytes(text.as_bytes()).unwrap(), expected, "{text}");
+        for text in [POSTGRES, without_header] {
+            for text in [text, &format!("\u{feff}{text}")] {
+                assert_eq!(read_text(text).unwrap(), expected, "{text}");
+            }
         }
+    }
+
+    #[test]
+    fn reads_the_same_ages_in_every_format() {
+        let expected = AgeLists::from([("Lee, Ann".to_owned(), vec![36, 7])]);
+        for text in [
+            "Lee, Ann;36\r\n\r\nLee, Ann;7\r\n",
+            "Lee, Ann\t36.0\nLee, Ann\t7.0\n",
+            "Lee, Ann|36|\nLee, Ann|7|\n",
+            "Our staff\n\nID;AGE;Name\n1;36,0;Lee, Ann\n;;\n2;7;Lee, Ann\n",
+            r#"[{"name":"Lee, Ann","age":36},{"Name":"Lee, Ann","age":"7"}]"#,
+            "{\"name\":\"Lee, Ann\",\"age\":36.0}\n{\"age\":7,\"name\":\"Lee, Ann\"}",
+        ] {
+            assert_eq!(read_text(text).as_ref(), Ok(&expected), "{text}");
+        }
+        assert!(read_text("Ann;36,0\n").unwrap_err().contains("several separators"));
     }
 }

@@ -1,108 +1,138 @@
 //! Reads the output of `hearth kv export`, or key lines without its first and last line.
 
-use std::cell::Cell;
-use std::fmt;
-use std::io::{self, Read};
+use std::collections::BTreeMap;
 
-use serde::de::value::MapAccessDeserializer;
-use serde::de::{Error, MapAccess, Visitor};
-use serde::{Deserialize, Deserializer};
+use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
 
 use crate::commands::kv::format::format_key_count;
-use crate::data::export_format::{Entry, Line};
+use crate::data::export_format::{End, Entry, Line};
+use crate::import::input::Input;
+use crate::import::json;
+use crate::import::report::Place;
+use crate::import::staging::{Staged, StagedKey, Staging};
+use crate::support::import::quote;
 
-/// Passes each key to `on_entry`, with its line number. Fails if the input is an incomplete export.
-pub(super) fn read(
-    input: impl Read,
-    mut on_entry: impl FnMut(u64, Entry) -> Result<(), String>,
-) -> Result<(), String> {
-    let (mut has_begun, mut has_ended, mut keys) = (false, false, 0);
-    let mut on_line = |number, mut line: Line| {
-        if has_ended {
+/// An input that has passed all checks.
+#[derive(Debug)]
+pub(super) struct Contents {
+    pub(super) staged: Staged,
+    /// Number of keys that were skipped because they are attached to a session.
+    pub(super) session_keys: u64,
+    /// The declarations of the exported tables by their prefixes, unless they are among the keys.
+    pub(super) tables: BTreeMap<String, TableInfo>,
+}
+
+struct LineReader {
+    staging: Staging,
+    skip_session_keys: bool,
+    session_keys: u64,
+    /// Number of lines with a key, whether they are valid or not.
+    keys: u64,
+    has_begun: bool,
+    end: Option<End>,
+}
+
+/// Reads all of `input`. Fails if it is an incomplete export.
+pub(super) fn read(input: &mut Input, skip_session_keys: bool) -> Result<Contents, String> {
+    reject_foreign_format(input.rest())?;
+    let mut reader = LineReader {
+        staging: Staging::new()?,
+        skip_session_keys,
+        session_keys: 0,
+        keys: 0,
+        has_begun: false,
+        end: None,
+    };
+    json::read_objects(input, |place, object| reader.add_line(place, object))?;
+    let LineReader { staging, session_keys, keys, has_begun, end, .. } = reader;
+    let mut tables = match end {
+        Some(end) if end.keys == keys => end.tables,
+        Some(end) => {
+            return Err(format!(
+                "the export had {}, but the input has {keys}. If you edited it, remove its first and \
+                 last line",
+                format_key_count(end.keys)
+            ));
+        }
+        None if has_begun => {
+            return Err(format!(
+                "the export is incomplete: it ends after {}, without `end_export`. Export it again",
+                format_key_count(keys)
+            ));
+        }
+        None => BTreeMap::new(),
+    };
+    tables.retain(|prefix, _| !staging.contains(&format!("{CATALOG_PREFIX}{prefix}")));
+    Ok(Contents { staged: staging.finish()?, session_keys, tables })
+}
+
+impl LineReader {
+    fn add_line(&mut self, place: Place, object: &str) -> Result<(), String> {
+        if self.end.is_some() {
             return Err("data follows `end_export`. Import each export separately".to_owned());
         }
-        let markers = (line.begin_export.take(), line.end_export.take());
-        match (markers, line == Line::default()) {
-            ((None, None), _) => {
-                keys += 1;
-                return on_entry(number, line.into_entry()?);
+        let parsed = serde_json::from_str::<Line>(object).map_err(|it| json::describe_error(&it));
+        let mut line = parsed.map_err(add_remedy).inspect_err(|_| self.keys += 1)?;
+        match (line.begin_export.take(), line.end_export.take(), line == Line::default()) {
+            (None, None, _) => {
+                self.keys += 1;
+                return self.add_entry(place, line.into_entry().map_err(add_remedy)?);
             }
-            ((Some(_), None), true) if !has_begun && keys == 0 => has_begun = true,
-            ((None, Some(end)), true) if has_begun && end.keys == keys => has_ended = true,
-            ((None, Some(end)), true) if has_begun => {
-                return Err(format!(
-                    "the export had {}, but the input has {keys}. If you edited it, remove \
-                     its first and last line",
-                    format_key_count(end.keys)
-                ));
-            }
+            (Some(_), None, true) if !self.has_begun && self.keys == 0 => self.has_begun = true,
+            (None, Some(end), true) if self.has_begun => self.end = Some(end),
             _ => {
-                return Err("`begin_export` must be alone on the first line, and `end_export` \
-                    on the last. Import each export whole and separately"
+                return Err("`begin_export` must be alone on the first line, and `end_export` on \
+                    the last. Import each export whole and separately"
                     .to_owned());
             }
         }
         Ok(())
-    };
-    let line_number = Cell::new(1);
-    let mut parser = serde_json::Deserializer::from_reader(LineCounter(input, &line_number));
-    while parser.end().is_err() {
-        let number = line_number.get();
-        let visitor = LineVisitor(|line| on_line(number, line));
-        parser.deserialize_map(visitor).map_err(|error| describe(&error))?;
     }
-    if has_begun && !has_ended {
-        return Err(format!(
-            "the export is incomplete: it ends after {}, without `end_export`. Export it again",
-            format_key_count(keys)
-        ));
-    }
-    Ok(())
-}
 
-/// Tracks the line of the parser, which does not buffer, and reports its position only in errors.
-struct LineCounter<'a, R>(R, &'a Cell<u64>);
-
-impl<R: Read> Read for LineCounter<'_, R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let bytes = self.0.read(buffer)?;
-        for byte in &buffer[..bytes] {
-            self.1.set(self.1.get() + u64::from(*byte == b'\n'));
-        }
-        Ok(bytes)
+    fn add_entry(&mut self, place: Place, entry: Entry) -> Result<(), String> {
+        let Entry { key, value, content_type, expires_at, has_session } = entry;
+        let staged = match (has_session, self.skip_session_keys) {
+            (false, _) => {
+                let (key, value) = (key.clone(), value.into());
+                self.staging.push(StagedKey { place, key, value, content_type, expires_at })
+            }
+            (true, false) => Err("is attached to a session or lease, and would become permanent. \
+                Pass --skip-session-keys to import only the other keys"
+                .to_owned()),
+            (true, true) => {
+                self.session_keys += 1;
+                Ok(())
+            }
+        };
+        staged.map_err(|problem| format!("the key {} {problem}", quote(&key)))
     }
 }
 
-/// Passes a line to a callback from within the parser, which adds the position to its error.
-struct LineVisitor<F>(F);
-
-impl<'de, F: FnOnce(Line) -> Result<(), String>> Visitor<'de> for LineVisitor<F> {
-    type Value = ();
-
-    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("an object")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
-        self.0(Line::deserialize(MapAccessDeserializer::new(map))?).map_err(A::Error::custom)
-    }
-}
-
-/// Formats a parser error with the position first, and adds a remedy to the parser's own messages.
-fn describe(error: &serde_json::Error) -> String {
-    let (line, column, text) = (error.line(), error.column(), error.to_string());
-    let Some(reason) = text.strip_suffix(&format!(" at line {line} column {column}")) else {
-        return text;
-    };
-    let remedy = if error.is_eof() {
-        ". The input is truncated: export it again"
-    } else if reason.starts_with("unknown field") || reason.starts_with("missing field") {
-        ". Pass the whole, unchanged output of `hearth kv export`, or lines with `key` and either \
-         `text` or `value_base64`"
-    } else if error.is_syntax() {
-        ". The input is not valid JSON: pass the output of `hearth kv export`"
+/// Names the remedy if `head` is the start of CSV, or of an export from etcd or Consul.
+fn reject_foreign_format(head: &str) -> Result<(), &'static str> {
+    let first_field = head.split('"').nth(1).unwrap_or_default();
+    if head.trim_ascii_start().starts_with('[') {
+        Err("the input is an array, not JSON lines. Convert the output of `consul kv export` with \
+            `jq -c '.[] | {key, value_base64: .value}'`")
+    } else if !json::is_json(head) {
+        Err(
+            "the input is not JSON lines. Pass the output of `hearth kv export`, or import CSV with \
+            `hearth table import`",
+        )
+    } else if matches!(first_field, "header" | "kvs") {
+        Err("the output of etcdctl cannot be imported. Restore an etcd snapshot with \
+            `hearth backup restore`")
     } else {
-        ""
-    };
-    format!("line {line}, column {column}: {reason}{remedy}")
+        Ok(())
+    }
+}
+
+fn add_remedy(reason: String) -> String {
+    match reason.starts_with("unknown field") || reason.starts_with("missing field") {
+        true => format!(
+            "{reason}. Pass the whole, unchanged output of `hearth kv export`, or lines with `key` and \
+             either `text` or `value_base64`"
+        ),
+        false => reason,
+    }
 }

@@ -1,16 +1,17 @@
 //! `transcripts/scripts/kv_import.txt` shows the rejected inputs.
 
-use std::io::{Cursor, Read, repeat};
+use std::io::{Cursor, Read, repeat, sink};
 use std::time::{Duration, SystemTime};
 
-use hearth_client::batch::Operation;
-use hearth_client::kv::Condition;
 use hearth_client::mock_server::problem;
+use hearth_client::txn::Op;
 
-use super::staging::Staged;
+use super::lines::{self, Contents};
 use crate::commands::tests::run;
-use crate::data::export_format::Entry;
-use crate::support::import::Input;
+use crate::import::input::Input;
+use crate::import::staging::StagedKey;
+use crate::import::writer::{Existing, to_txn};
+use crate::support::output::{Format, Output};
 
 const EXPORT: &str = r#"{"begin_export":{"revision":7}}
 {"key":"a","text":"test","content_type":"a/b"}
@@ -18,27 +19,29 @@ const EXPORT: &str = r#"{"begin_export":{"revision":7}}
 {"end_export":{"keys":2}}
 "#;
 
-fn read_from(source: impl Read + 'static) -> Result<Vec<Entry>, String> {
-    let input = Input::new(source).map_err(|error| error.to_string())?;
-    Staged::read(input, false)?.entries()?.map(|entry| Ok(entry?.1)).collect()
+/// The error includes the notes.
+fn read_from(source: impl Read + 'static, skip_session_keys: bool) -> Result<Contents, String> {
+    let mut notes = Vec::new();
+    let mut output = Output::to_writers(Format::Table, sink(), &mut notes);
+    let read = |input: &mut Input| lines::read(input, skip_session_keys);
+    let contents = Input::parse_reader(Box::new(source), &mut output, read);
+    drop(output);
+    contents.map_err(|reason| String::from_utf8(notes).unwrap() + &reason)
 }
 
-fn read(text: &str) -> Result<Vec<Entry>, String> {
-    read_from(Cursor::new(text.to_owned()))
-}
-
-fn entry(key: &str, value: &[u8]) -> Entry {
-    Entry { key: key.to_owned(), value: value.to_vec(), ..Entry::default() }
+fn read(text: &str) -> Result<Vec<StagedKey>, String> {
+    read_from(Cursor::new(text.to_owned()), false)?.staged.read()?.collect()
 }
 
 #[test]
 fn decodes_an_export() {
-    let expected = [
-        Entry { content_type: Some("a/b".to_owned()), ..entry("a", b"test") },
-        entry("b", b"\0\xff"),
-    ];
     for text in [EXPORT, &EXPORT.replace(',', ",\n  "), &format!("\u{feff}{EXPORT}")] {
-        assert_eq!(read(text).unwrap(), expected, "{text}");
+        let [a, b] = &read(text).unwrap()[..] else { panic!("{text}") };
+        assert_eq!(
+            (&*a.key, &*a.value, a.content_type.as_deref()),
+            ("a", &b"test"[..], Some("a/b"))
+        );
+        assert_eq!((&*b.key, &*b.value, b.content_type.as_deref()), ("b", &b"\0\xff"[..], None));
     }
 }
 
@@ -60,40 +63,23 @@ fn rejects_oversized_entries() {
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
     let endless = br#"{"key":""#.chain(repeat(b'k'));
-    let reason = read_from(endless).unwrap_err();
-    assert!(reason.contains("an entry exceeds the maximum"), "{reason}");
+    let reason = read_from(endless, false).unwrap_err();
+    assert!(reason.contains("the row exceeds the maximum"), "{reason}");
 }
 
 #[test]
 fn skips_session_keys_on_request() {
     let text = r#"{"key":"a","text":""} {"key":"b","text":"","session":7}"#;
-    let staged = Staged::read(Input::new(text.as_bytes()).unwrap(), true).unwrap();
-    assert_eq!((staged.keys, staged.session_keys), (1, 1));
+    let contents = read_from(text.as_bytes(), true).unwrap();
+    assert_eq!((contents.staged.keys, contents.session_keys), (1, 1));
 }
 
 #[test]
 fn ttl_continues_instead_of_restarting() {
-    let operation_at = |seconds| {
-        let line = r#"{"key":"k","text":"v","expires_at":"1970-01-01T00:01:00Z"}"#;
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
-        super::to_put(read(line).unwrap().remove(0), now).map(Operation::from)
-    };
-    let expected = Operation::put("k", "v").ttl(Duration::from_secs(15));
-    assert_eq!(operation_at(45), Some(expected));
-    assert_eq!((operation_at(60), operation_at(61)), (None, None));
-}
-
-#[test]
-fn operation_fits_its_estimated_size() {
-    let entry = entry(&"\u{1}".repeat(1000), &[0xff; 1000]);
-    let bytes_max = super::operation_bytes_max(entry.key.len(), entry.value.len());
-    let operation = Operation::put(entry.key, entry.value)
-        .content_type("\"".repeat(256))
-        .ttl(Duration::from_secs(100 * 365 * 24 * 3600))
-        .only_if(Condition::Absent);
-    assert!(
-        serde_json::to_vec(&operation).unwrap().len() + r#"{"operations":[]}"#.len() < bytes_max
-    );
+    let keys = read(r#"{"key":"k","text":"v","expires_at":"1970-01-01T00:01:00Z"}"#).unwrap();
+    let txn = to_txn(&keys, Existing::Overwrite, SystemTime::UNIX_EPOCH + Duration::from_secs(45));
+    let expected = Op::put("k".to_owned(), "v".into(), None, Some(Duration::from_secs(15)), None);
+    assert_eq!(txn.then, [expected]);
 }
 
 #[tokio::test]

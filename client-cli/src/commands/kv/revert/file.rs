@@ -110,13 +110,41 @@ impl PlanFile {
     }
 
     pub(super) fn read<T: DeserializeOwned>(&self, place: &Range<u64>) -> Result<T, Failure> {
-        let read = || -> io::Result<T> {
-            let mut line =
-                vec![0; usize::try_from(place.end - place.start).map_err(io::Error::other)?];
-            self.file.read_exact_at(&mut line, place.start)?;
-            Ok(serde_json::from_slice(&line)?)
+        self.parse(&self.read_bytes(place.start, place.end)?)
+    }
+
+    /// Reads several lines. Adjacent ones, in either order, are read together.
+    pub(super) fn read_many<T: DeserializeOwned>(
+        &self,
+        places: &[Range<u64>],
+    ) -> Result<Vec<T>, Failure> {
+        let mut lines = Vec::with_capacity(places.len());
+        for run in places.chunk_by(|a, b| a.end == b.start || b.end == a.start) {
+            let (first, last) = (&run[0], &run[run.len() - 1]);
+            let bytes = self.read_bytes(first.start.min(last.start), first.end.max(last.end))?;
+            let mut rest = &bytes[..];
+            for place in run {
+                let length = usize::try_from(place.end - place.start).unwrap_or(usize::MAX);
+                let line = match first.start <= last.start {
+                    true => rest.split_off(..length),
+                    false => rest.split_off(rest.len().saturating_sub(length)..),
+                };
+                lines.push(self.parse(line.unwrap_or_default())?);
+            }
+        }
+        Ok(lines)
+    }
+
+    fn read_bytes(&self, start: u64, end: u64) -> Result<Vec<u8>, Failure> {
+        let read = || -> io::Result<Vec<u8>> {
+            let mut bytes = vec![0; usize::try_from(end - start).map_err(io::Error::other)?];
+            self.file.read_exact_at(&mut bytes, start).map(|()| bytes)
         };
         read().map_err(|error| Failure::file("read", &self.path, error))
+    }
+
+    fn parse<T: DeserializeOwned>(&self, line: &[u8]) -> Result<T, Failure> {
+        serde_json::from_slice(line).map_err(|error| Failure::file("read", &self.path, error))
     }
 
     /// Makes the file durable under its name, readable only by its owner.

@@ -33,13 +33,13 @@ use std::ops::{Index, IndexMut};
 
 use hearth_client::client::Client;
 use hearth_client::history::{Change, KeyEvent, KeyVersion, RevertedTransaction, Transaction};
-use indicatif::ProgressBar;
 
 use super::job_history;
 use super::plan::{Exclusion, Header, Plan, Record, Step, Values, is_web_session, now_ms};
 use crate::commands::kv::changes::{ChangeStream, describe_others};
 use crate::support::failure::Failure;
-use crate::support::output::{Output, progress_style};
+use crate::support::output::Output;
+use crate::support::progress::counter;
 use crate::support::text::format_count;
 
 /// Reads the history of a new plan, and adds its steps and its jobs.
@@ -49,7 +49,7 @@ pub(super) async fn add_steps(
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
     let header = plan.header.clone();
-    let bar = ProgressBar::no_length().with_style(progress_style("{pos} changes read"));
+    let bar = counter("changes read");
     let mut stream =
         ChangeStream::new(header.scope.ranges(), Some(header.to), Some(header.revision));
     let mut history = History::default();

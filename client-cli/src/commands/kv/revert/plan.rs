@@ -78,6 +78,8 @@ pub(super) struct Edit {
     deadlines_ms: [u64; 2],
     /// An upper bound on its share of a request.
     pub(super) request_bytes: usize,
+    /// Whether the key is absent before the edit, and so holds no value of an index.
+    pub(super) is_insert: bool,
     pub(super) is_done: bool,
     pub(super) exclusion: Option<Exclusion>,
     place: Range<u64>,
@@ -180,7 +182,7 @@ pub(super) struct Plan {
 }
 
 /// Upper bound on the JSON of a put and its condition, without the key and the version.
-const OPERATION_OVERHEAD_BYTES: usize = 128;
+const OPERATION_OVERHEAD_BYTES: usize = 132;
 
 pub(super) fn now_ms() -> u64 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis().try_into().unwrap_or(u64::MAX)
@@ -374,7 +376,8 @@ impl Plan {
             4 * it.bytes().len().div_ceil(3) + 2 * it.content_type.as_ref().map_or(0, String::len)
         };
         let version_bytes = versions.into_iter().flatten().map(size).max().unwrap_or(0);
-        let key_bytes = serde_json::Value::from(&*values.key).to_string().len();
+        let is_escaped = |byte: &u8| matches!(byte, ..b' ' | b'"' | b'\\');
+        let key_bytes = values.key.len() + 5 * values.key.bytes().filter(is_escaped).count();
         let known = self.key_revisions.get_key_value(&*values.key);
         let key = known.map_or_else(|| values.key.as_str().into(), |(key, _)| Arc::clone(key));
         self.key_revisions.entry(Arc::clone(&key)).or_default();
@@ -384,6 +387,7 @@ impl Plan {
                 version.as_ref().filter(|it| it.session.is_none()).map_or(0, deadline_ms)
             }),
             request_bytes: OPERATION_OVERHEAD_BYTES + 2 * key_bytes + version_bytes,
+            is_insert: values.current.is_none(),
             is_done: false,
             // A file of release 0.7.0 may have such a key.
             exclusion: is_web_session(&values.key).then_some(Exclusion::Session),
@@ -442,7 +446,17 @@ impl Plan {
 
     /// Reads the values of an edit from the saved file.
     pub(super) fn values(&self, edit: usize) -> Result<Values, Failure> {
-        match self.file.read(&self.edits[edit].place)? {
+        self.to_values(self.file.read(&self.edits[edit].place)?)
+    }
+
+    /// Reads the values of several edits. Those of one step are usually adjacent, and take one read.
+    pub(super) fn values_of(&self, edits: &[usize]) -> Result<Vec<Values>, Failure> {
+        let places = Vec::from_iter(edits.iter().map(|edit| self.edits[*edit].place.clone()));
+        self.file.read_many(&places)?.into_iter().map(|record| self.to_values(record)).collect()
+    }
+
+    fn to_values(&self, record: Record) -> Result<Values, Failure> {
+        match record {
             Record::Edit(values) => Ok(values),
             _ => Err(Failure::file("read", &self.file.path, "it has been edited")),
         }

@@ -10,7 +10,7 @@ use hearth_client::history::KeyVersion;
 use hearth_client::indexes::IndexInfo;
 use hearthdb_model::index::IndexDefinition;
 
-use super::plan::Plan;
+use super::plan::{Plan, Values};
 use crate::support::failure::Failure;
 
 /// Divides `edits` into groups that must be written atomically, in the order in which to write them.
@@ -28,6 +28,10 @@ pub(super) fn order(
     }
     let definitions = indexes.iter().flat_map(|index| index.name.parse::<IndexDefinition>());
     let unique = Vec::from_iter(definitions.filter(IndexDefinition::is_unique));
+    // No row waits unless another holds a value, so the revert of a delete reads nothing here.
+    if unique.is_empty() || rows.iter().all(|edits| plan.edits[edits[0]].is_insert) {
+        return Ok(rows);
+    }
     let hasher = RandomState::new();
     let terms = |key: &str, version: Option<KeyVersion>| -> Vec<u64> {
         let hash = |index: &IndexDefinition| {
@@ -38,9 +42,12 @@ pub(super) fn order(
     };
     let (mut holders, mut wanted) = (HashMap::new(), Vec::new());
     for (row, edits) in rows.iter().enumerate() {
-        let (first, last) = (plan.values(edits[0])?, plan.values(edits[edits.len() - 1])?);
-        holders.extend(terms(&first.key, first.current).into_iter().map(|term| (term, row)));
-        wanted.push(terms(&last.key, last.target));
+        let Values { key, current, mut target, .. } = plan.values(edits[0])?;
+        if let [_, .., last] = edits[..] {
+            target = plan.values(last)?.target;
+        }
+        holders.extend(terms(&key, current).into_iter().map(|term| (term, row)));
+        wanted.push(terms(&key, target));
     }
     let waits_for = wanted
         .iter()

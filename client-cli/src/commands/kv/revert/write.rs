@@ -5,33 +5,29 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_client::batch::BODY_BYTES_MAX;
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::history::{KeyEvent, KeyVersion, RevertedTransaction};
-use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_api::changes::REVERT_KEY;
+use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 
 use super::plan::{Direction, Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;
 use crate::commands::kv::changes::ChangeStream;
+use crate::support::bulk_write::{BulkWriter, Refusal};
 use crate::support::failure::Failure;
-use crate::support::import::{progress_bar, without_idempotency_key};
 use crate::support::output::Output;
+use crate::support::progress::Progress;
 
-/// Maximum number of keys in a request. With their conditions, that is within the limit of every feature level.
-const KEYS_MAX: usize = 1000;
 /// Maximum number of steps in a request, and the size of the list that names them, in Base64.
 const STEPS_MAX: usize = 2000;
 const STEP_LIST_BYTES_MAX: usize = 96 * STEPS_MAX;
-/// Intervals at which the progress is shown: in a bar, or without a terminal in lines.
-const BAR_INTERVAL: Duration = Duration::from_millis(200);
-const LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The keys whose earlier changes must be kept.
 #[derive(Default)]
@@ -140,24 +136,29 @@ impl Batch {
     /// Adds `unit`, or returns it if it does not fit. The first unit is added in any case.
     fn add(&mut self, plan: &Plan, unit: Unit) -> Result<(), Unit> {
         let edits = unit.edits.iter().map(|edit| &plan.edits[*edit]);
-        let sizes =
-            HashMap::<_, _>::from_iter(edits.map(|it| (Arc::clone(&it.key), it.request_bytes)));
-        // The last edit of a key replaces the earlier ones.
-        let replaced = Vec::from_iter(sizes.keys().filter_map(|key| self.keys.get(key).copied()));
-        let bytes = self.bytes + sizes.values().sum::<usize>() - replaced.iter().sum::<usize>();
-        let keys = self.keys.len() + sizes.len() - replaced.len();
-        if !self.units.is_empty() && !fits(keys, bytes) {
+        let mut sizes = edits.clone().map(|edit| (&edit.key, edit.request_bytes));
+        let (mut keys, mut bytes) = (self.keys.len(), self.bytes);
+        let is_fitting = sizes.all(|(key, size)| {
+            let replaced = self.keys.get(key).copied();
+            keys += usize::from(replaced.is_none());
+            bytes += size.saturating_sub(replaced.unwrap_or(0));
+            fits(keys, bytes)
+        });
+        if !self.units.is_empty() && !is_fitting {
             return Err(unit);
         }
+        for edit in edits {
+            // The last edit of a key replaces the earlier ones.
+            let replaced = self.keys.insert(Arc::clone(&edit.key), edit.request_bytes);
+            self.bytes = self.bytes + edit.request_bytes - replaced.unwrap_or(0);
+        }
         self.units.push(unit);
-        self.keys.extend(sizes);
-        self.bytes = bytes;
         Ok(())
     }
 }
 
 fn fits(keys: usize, bytes: usize) -> bool {
-    keys <= KEYS_MAX && bytes + STEP_LIST_BYTES_MAX <= BODY_BYTES_MAX
+    keys <= BULK_PAGE_ROWS_MAX && bytes + STEP_LIST_BYTES_MAX <= BODY_BYTES_MAX
 }
 
 /// Returns whether one request can make all edits of `step`.
@@ -170,6 +171,10 @@ fn is_atomic(plan: &Plan, step: usize) -> bool {
 struct Writer<'a, 'o> {
     plan: &'a mut Plan,
     client: &'a Client,
+    bulk: BulkWriter<'a>,
+    /// Number of edits that are made.
+    done: u64,
+    progress: Progress,
     output: &'a mut Output<'o>,
     blocks: Blocks,
     /// Whether the requests put [`REVERT_KEY`].
@@ -182,61 +187,45 @@ pub(super) async fn apply(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let count_done = |plan: &Plan| plan.edits.iter().filter(|edit| edit.is_done).count() as u64;
     let mut steps = VecDeque::from_iter(plan.open_steps());
     let total = plan.steps.iter().flat_map(|step| &step.edits);
     let total = total.filter(|edit| plan.edits[**edit].exclusion.is_none()).count() as u64;
-    let bar = progress_bar(total, "changes");
-    let interval = if bar.is_hidden() { LINE_INTERVAL } else { BAR_INTERVAL };
-    let mut reported = Instant::now();
-    let mut writer =
-        Writer { plan, client, output, blocks: Blocks::default(), writes_marker: true };
+    let mut writer = Writer {
+        done: plan.edits.iter().filter(|edit| edit.is_done).count() as u64,
+        progress: Progress::new(total, "changes"),
+        plan,
+        client,
+        bulk: BulkWriter::new(client, STEPS_MAX),
+        output,
+        blocks: Blocks::default(),
+        writes_marker: true,
+    };
     // The units that come before the remaining steps.
     let mut units = VecDeque::new();
-    let mut units_max = STEPS_MAX;
     while !units.is_empty() || !steps.is_empty() {
-        let batch = writer.next_batch(&mut units, &mut steps, units_max);
-        match &batch[..] {
-            [] => {
-                if let Some(step) = steps.pop_front() {
-                    units = writer.write_large(step).await?;
-                }
+        let batch = writer.next_batch(&mut units, &mut steps);
+        if batch.is_empty() {
+            if let Some(step) = steps.pop_front() {
+                units = writer.write_large(step).await?;
             }
-            all => match (writer.send(all, Direction::Forward).await?, all) {
-                (Ok(()), _) => units_max = STEPS_MAX.min(2 * units_max),
-                (Err(exclusion), [unit]) => {
-                    for part in writer.split_or_keep(unit, exclusion).await?.into_iter().rev() {
-                        units.push_front(part);
-                    }
-                }
-                (Err(_), _) => {
-                    units_max = all.len() / 2;
-                    batch.into_iter().rev().for_each(|unit| units.push_front(unit));
-                }
-            },
+            continue;
         }
-        if reported.elapsed() >= interval {
-            bar.set_position(count_done(writer.plan));
-            if bar.is_hidden() {
-                writer.output.note(&format!("{} of {total} changes", bar.position()));
-            }
-            reported = Instant::now();
-        }
+        let retried = match (writer.send(&batch, Direction::Forward).await?, &batch[..]) {
+            (Ok(()), _) => Vec::new(),
+            (Err(exclusion), [unit]) => writer.split_or_keep(unit, exclusion).await?,
+            (Err(_), _) => batch,
+        };
+        retried.into_iter().rev().for_each(|unit| units.push_front(unit));
     }
     Ok(())
 }
 
 impl Writer<'_, '_> {
     /// Takes the units for a request. It ends before a step that is too large for one.
-    fn next_batch(
-        &mut self,
-        units: &mut VecDeque<Unit>,
-        steps: &mut VecDeque<usize>,
-        units_max: usize,
-    ) -> Vec<Unit> {
+    fn next_batch(&mut self, units: &mut VecDeque<Unit>, steps: &mut VecDeque<usize>) -> Vec<Unit> {
         let mut batch = Batch::default();
         let mut checked_step = None;
-        while batch.units.len() < units_max {
+        while batch.units.len() < self.bulk.units() {
             let plan = &mut *self.plan;
             let next = units.pop_front().or_else(|| {
                 let step = steps.pop_front_if(|step| is_atomic(plan, *step))?;
@@ -338,6 +327,7 @@ impl Writer<'_, '_> {
                 edits[start..].reverse();
             }
         }
+        let edit_count = edits.len() as u64;
         let write = Write { edits, direction, time_ms: now_ms() };
         let mut txn = to_txn(self.plan, &write)?;
         self.plan.record(Record::Sending(write))?;
@@ -346,36 +336,37 @@ impl Writer<'_, '_> {
             let marker = self.writes_marker.then(|| self.marker(units, direction));
             let marker = marker.into_iter().flatten();
             txn.then.splice(..0, marker);
-            match self.client.txn(&txn, Some(&IdempotencyKey::random())).await {
+            match self.bulk.commit(&txn, units.len()).await {
                 // The keys themselves may be allowed, and may free space.
-                Err(error)
+                Err(Failure::Client(error))
                     if self.writes_marker
                         && (error.has_code(Code::Forbidden)
                             || error.has_code(Code::StorageFull)) =>
                 {
-                    self.output.note(&format!(
+                    let warning = format!(
                         "cannot write {REVERT_KEY}, so a later revert will take this one's writes \
                          for those of a client: {error}"
-                    ));
+                    );
+                    self.progress.note(&warning, self.output);
                     self.writes_marker = false;
                     txn.then.drain(..2);
                 }
                 result => break result,
             }
         };
-        let outcome = match result {
-            Ok(result) if result.succeeded => Ok(result.revision),
-            Ok(_) => Err(Exclusion::Overwritten(None)),
-            Err(error) if error.has_code(Code::Duplicate) => Err(Exclusion::Duplicate),
-            Err(error)
-                if error.has_code(Code::InvalidBody) || error.has_code(Code::BodyTooLarge) =>
-            {
-                Err(Exclusion::Invalid)
-            }
-            Err(error) => return Err(without_idempotency_key(error)),
-        };
+        let outcome = result?.map_err(|refusal| match refusal {
+            Refusal::Condition => Exclusion::Overwritten(None),
+            Refusal::Row(problem) if problem.has_code(Code::Duplicate) => Exclusion::Duplicate,
+            Refusal::Row(_) => Exclusion::Invalid,
+        });
         self.plan.record(Record::Sent(outcome.ok()))?;
         self.plan.file.flush()?;
+        match (outcome, direction) {
+            (Ok(_), Direction::Forward) => self.done += edit_count,
+            (Ok(_), Direction::Rollback) => self.done -= edit_count,
+            (Err(_), _) => {}
+        }
+        self.progress.set(self.done, self.output);
         Ok(outcome.map(drop))
     }
 
@@ -400,8 +391,8 @@ impl Writer<'_, '_> {
 fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>)>, Failure> {
     let mut seen = HashSet::new();
     let last_edits = write.edits.iter().rev().filter(|edit| seen.insert(&plan.edits[**edit].key));
-    let targets = last_edits.map(|edit| {
-        let values = plan.values(*edit)?;
+    let edits = Vec::from_iter(last_edits.copied());
+    let targets = edits.iter().zip(plan.values_of(&edits)?).map(|(edit, values)| {
         let version =
             if write.direction == Direction::Rollback { values.current } else { values.target };
         let ttl_ms = plan.edits[*edit].deadline_ms(write.direction).saturating_sub(write.time_ms);
@@ -409,9 +400,9 @@ fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>
             expires_in_ms: version.expires_in_ms.map(|_| ttl_ms),
             ..version
         });
-        Ok((values.key, version))
+        (values.key, version)
     });
-    targets.collect()
+    Ok(targets.collect())
 }
 
 fn to_txn(plan: &Plan, write: &Write) -> Result<Txn, Failure> {
@@ -428,7 +419,8 @@ fn to_txn(plan: &Plan, write: &Write) -> Result<Txn, Failure> {
         txn.then.push(match target {
             None => Op::Delete { key },
             Some(version) => {
-                let value = Bytes::copy_from_slice(version.bytes());
+                let binary = version.value.map(|value| value.0);
+                let value = version.text.map(Bytes::from).or(binary).unwrap_or_default();
                 let ttl = version.expires_in_ms.map(Duration::from_millis);
                 Op::put(key, value, version.content_type, ttl, None)
             }

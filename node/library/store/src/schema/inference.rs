@@ -255,6 +255,14 @@ fn sample<T: DeserializeOwned>(path: &[&str]) -> Option<String> {
     candidates.into_iter().find(|json| accepts::<T>(path, json))
 }
 
+/// The notations of timestamps in text. A type that reads several writes the first.
+const TIME_TEXTS: [(&str, Notation); 5] = [
+    (TIMES[0], Notation::OffsetDateTimeText),
+    (TIMES[1], Notation::DateTimeText),
+    (TIMES[3], Notation::OffsetDateTimeSpaced),
+    (TIMES[4], Notation::DateTimeSpaced),
+    (TIMES[5], Notation::DateText),
+];
 /// The notations of the crate time without its feature `serde-human-readable`.
 const TIME_ARRAYS: [(&str, Notation); 3] = [
     ("[2000,1]", Notation::DateArray),
@@ -288,14 +296,17 @@ fn describe_value<T: DeserializeOwned>(path: &[&str]) -> ColumnInfo {
             let is_text = member_names::<T>(path).iter().all(is_variant_text);
             if is_text { ColumnType::Text } else { ColumnType::Unknown }
         }
-        Kind::Scalar(STRING) if accepts(TEXT) => ColumnType::Text,
+        Kind::Scalar(STRING) if accepts(TEXT) => {
+            let is_uuid = shape.type_name == std::any::type_name::<uuid::Uuid>();
+            notation = is_uuid.then_some(Notation::Uuid);
+            ColumnType::Text
+        }
         _ if is_time_text => {
-            // A date, and a time with a zone, have no notation that any time could be converted to.
-            let is_timestamp = matches!(shape.kind, Kind::Timestamp);
-            if is_timestamp && accepts(TIMES[0]) {
-                notation = Some(Notation::OffsetDateTimeText);
-            } else if is_timestamp && accepts(TIMES[1]) {
-                notation = Some(Notation::DateTimeText);
+            // A time with a zone has no notation that any time could be converted to.
+            if matches!(shape.kind, Kind::Timestamp) {
+                notation = TIME_TEXTS.into_iter().find(|(json, _)| accepts(json)).map(|(_, it)| it);
+            } else if shape.type_name.ends_with("Date") {
+                notation = Some(Notation::DateText);
             }
             ColumnType::Time
         }

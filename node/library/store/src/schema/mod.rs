@@ -3,6 +3,7 @@
 
 mod backfill;
 mod cell;
+pub mod convert;
 mod defaults;
 mod inference;
 mod row;
@@ -11,7 +12,7 @@ pub(crate) mod table;
 mod tests;
 
 pub use backfill::{Backfill, BackfillFn, FillOutcome, new_backfill};
-pub use cell::{compare_to_text, has_type, to_notation};
+pub use cell::{compare_to_text, has_type};
 pub use defaults::Defaults;
 pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;

@@ -11,7 +11,8 @@ use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use serde_json::value::RawValue;
 
-use super::cell::{abbreviate, check, from_text};
+use super::cell::{abbreviate, check};
+use super::convert::convert_typed;
 
 /// The names and the JSON of a row's columns, in their stored order.
 #[derive(Debug)]
@@ -138,7 +139,8 @@ pub fn set_columns(
             );
             return Err(column_error(name, &remedy));
         }
-        let json = from_text(info, stored, text).map_err(|reason| column_error(name, &reason))?;
+        let json =
+            convert_typed(info, stored, text).map_err(|reason| column_error(name, &reason))?;
         let is_same =
             |other: &str| other == name || info.aliases.iter().any(|alias| alias == other);
         let position =

@@ -1,19 +1,25 @@
 //! The declaration of a table.
 
 use std::any::type_name;
+use std::cmp::Ordering;
+use std::collections::HashSet;
 use std::panic::catch_unwind;
 
-use hearthdb_api::columns::{ColumnType, Notation};
+use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation};
 use hearthdb_api::tables::TableInfo;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use uuid::Uuid;
 
-use super::cell::{abbreviate, has_type};
+use super::cell::{abbreviate, compare_to_text, has_type, to_text};
 use super::inference::{DEFAULT_BYTES_MAX, describe, field_paths};
 use super::row::{Fields, column_error};
 use crate::name::decode_name;
-use crate::value::{canonical, decode};
+use crate::value::{canonical, decode, round_trip};
 use crate::{Name, Result, Table};
+
+/// Every decimal type holds this many digits, and so does a float.
+const EXACT_DIGITS: usize = f64::DIGITS as usize;
 
 /// The type of a column that Hearth cannot derive from its Rust type. `App::columns` has an example.
 #[derive(Debug, Clone)]
@@ -115,6 +121,7 @@ pub struct TableDeclaration {
     pub field_paths: Vec<Vec<&'static str>>,
     decode: fn(&str, usize, &[u8]) -> Result<()>,
     decode_value: fn(&str) -> serde_json::Result<()>,
+    round_trip: fn(&[u8]) -> Option<String>,
 }
 
 impl TableDeclaration {
@@ -141,6 +148,7 @@ impl TableDeclaration {
                 decode::<T>(key, json).map(drop)
             },
             decode_value: |json| serde_json::from_str::<T>(json).map(drop),
+            round_trip: round_trip::<T>,
         }
     }
 
@@ -149,9 +157,11 @@ impl TableDeclaration {
         (self.decode)(key, self.prefix.len(), json)
     }
 
-    /// Fails with a message for an operator, unless the Rust type reads `row`.
+    /// Fails with a message for an operator, unless the Rust type reads `row` as it is written.
     pub fn check_value(&self, row: &str) -> Result<(), String> {
-        let Err(error) = (self.decode_value)(row) else { return Ok(()) };
+        let Err(error) = (self.decode_value)(row) else {
+            return self.check_uuids(row).and_then(|()| self.check_decimals(row));
+        };
         let message = error.to_string();
         let reason = abbreviate(message.rsplit_once(" at line ").map_or(&message, |(it, _)| it));
         let earlier_lines = row.split_inclusive('\n').take(error.line().saturating_sub(1));
@@ -168,5 +178,52 @@ impl TableDeclaration {
             ),
             None => format!("the application cannot read the row: {reason}"),
         })
+    }
+
+    /// Refuses a UUID that the application spells otherwise, and so would miss in an index. The catalog
+    /// does not describe those within a column, so no tool has converted them.
+    fn check_uuids(&self, row: &str) -> Result<(), String> {
+        let is_usual =
+            |text: &str| text.len() == 36 && !text.contains(|it: char| it.is_uppercase());
+        let texts = row.split('"').filter(|text| text.len() >= 32 && !is_usual(text));
+        let mut uuids =
+            texts.filter_map(|text| Some((text, Uuid::try_parse(text).ok()?))).peekable();
+        let Some(written) = uuids.peek().and_then(|_| (self.round_trip)(row.as_bytes())) else {
+            return Ok(());
+        };
+        let strings = HashSet::<&str>::from_iter(written.split('"'));
+        let is_respelled = |(text, uuid): &(&str, Uuid)| {
+            !strings.contains(text) && strings.contains(uuid.to_string().as_str())
+        };
+        match uuids.find(is_respelled) {
+            Some((text, uuid)) => Err(format!(
+                "the application writes the UUID {text} as {uuid}, and its indexes tell them apart. \
+                 Write it that way"
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses a decimal that the application would round when it next writes the row.
+    fn check_decimals(&self, row: &str) -> Result<(), String> {
+        let is_decimal = |(_, info): &(&String, &ColumnInfo)| info.r#type == ColumnType::Decimal;
+        let mut columns = self.info.types.iter().filter(is_decimal).peekable();
+        let Some(fields) = columns.peek().and_then(|_| Fields::parse(row)) else { return Ok(()) };
+        for (name, info) in columns {
+            let Some(json) = fields.column(name, info).filter(|it| it.len() > EXACT_DIGITS) else {
+                continue;
+            };
+            let written = (self.round_trip)(row.as_bytes()).unwrap_or_default();
+            let Some(kept) = Fields::parse(&written).and_then(|it| it.get(name)) else { continue };
+            if compare_to_text(info.r#type, kept, &to_text(json)).is_some_and(Ordering::is_ne) {
+                let reason = format!(
+                    "is {}, which the application would round to {kept}. Round it, or give the field \
+                     a type with more digits",
+                    abbreviate(json)
+                );
+                return Err(column_error(name, &reason));
+            }
+        }
+        Ok(())
     }
 }

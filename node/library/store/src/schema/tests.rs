@@ -129,14 +129,14 @@ fn describe<T: Serialize + DeserializeOwned>() -> Vec<String> {
 fn the_types_and_defaults_follow_from_the_rust_type() {
     let expected = [
         "address: json required",
-        "author: text required",
+        "author: text as uuid required",
         "avatar: bytes required",
         "bio: text or null default null",
         "byChrono: time as offset_date_time_text required",
         "byJiff: time as offset_date_time_text required",
         "byTime: time as offset_date_time_array required",
         "cents: integer required",
-        "day: time required",
+        "day: time as date_text required",
         "email: text required alias mail",
         "event: unknown required",
         "extra: json or null required",
@@ -155,7 +155,7 @@ fn the_types_and_defaults_follow_from_the_rust_type() {
         "seconds: integer required",
         "shape: unknown required",
         "tags: json default []",
-        "today: time",
+        "today: time as date_text",
         "token: bytes as byte_array required",
         "unwritten: boolean",
     ];
@@ -238,6 +238,9 @@ struct User {
     avatar: Option<Blob>,
     token: Option<Vec<u8>>,
     tags: Option<Vec<String>>,
+    born: Option<chrono::NaiveDate>,
+    team: Option<Id>,
+    friends: Option<Vec<Id>>,
     #[serde(default)]
     plan: Plan,
 }
@@ -255,13 +258,19 @@ fn a_change_is_converted_and_checked_and_keeps_the_other_columns() {
     let row = r#"{"mail":"a", "newer":1.10}"#;
     for (assignment, added) in [
         ("age=5", r#""age":5"#),
+        ("age=5.0", r#""age":5"#),
+        ("born=2001-02-03T00:00:00.000", r#""born":"2001-02-03""#),
+        (
+            "team=6F1C2A9E00004000800000000000000A",
+            r#""team":"6f1c2a9e-0000-4000-8000-00000000000a""#,
+        ),
         ("age=null", r#""age":null"#),
         ("price=0.12345678901234567890", r#""price":"0.12345678901234567890""#),
         ("joined=2027-01-09 12:00+01:00", r#""joined":[2027,9,12,0,0,0,1,0,0]"#),
         (r"avatar=\x00ff10", r#""avatar":"AP8Q""#),
         ("token=AP8Q", r#""token":[0,255,16]"#),
         ("seen=2028-03-01 10:00-00:30", r#""seen":"2028-03-01T10:00:00-00:30""#),
-        ("seen=2027-01-09T10:00:00.500+00:00", r#""seen":"2027-01-09T10:00:00.500+00:00""#),
+        ("seen=2027-01-09T10:00:00.500+00:00", r#""seen":"2027-01-09T10:00:00.5Z""#),
         ("plan=Team", r#""plan":"Team""#),
     ] {
         assert_eq!(set(row, assignment), Ok(format!(r#"{{"mail":"a","newer":1.10,{added}}}"#)));
@@ -273,17 +282,32 @@ fn a_change_is_converted_and_checked_and_keeps_the_other_columns() {
     }
     for (row, assignment, error) in [
         (row, "age=-1", "the column age must be an integer of at least 0, not -1"),
-        (row, "age=1.0", "the column age must be an integer"),
+        (row, "age=1.5", "the column age must be an integer"),
         (row, "age=300", "the column age has a value that the application cannot read"),
         (row, "email=null", "the column email cannot be null"),
         (row, "email=NULL", "the column email cannot be NULL"),
-        (row, "price=1,5", "the column price must be a number"),
+        (row, "price=1,5", r#"the column price is "1,5", which may have a decimal comma"#),
+        (
+            row,
+            "price=1.000000000000000000000000000001",
+            r#"the column price is "1.000000000000000000000000000001", which the application would round"#,
+        ),
+        (
+            row,
+            r#"friends=["6F1C2A9E-0000-4000-8000-00000000000A"]"#,
+            "the application writes the UUID",
+        ),
+        (
+            row,
+            "avatar=d41d8cd9",
+            r#"the column avatar is "d41d8cd9", which has bytes in an unknown"#,
+        ),
         (row, "seen=yesterday", "the column seen must be a time"),
         (row, "seen=infinity", "the column seen has a value that the application cannot read"),
         (row, "plan=Gold", "the column plan has a value that the application cannot read"),
         (row, "tags=a", "the column tags must be JSON"),
         (row, "tags=[1]", "the column tags has a value that the application cannot read"),
-        (row, r"avatar=\x0", "the column avatar must be bytes"),
+        (row, r"avatar=\x0", r#"the column avatar is "\\x0", which is not pairs"#),
         (row, "newer=x", "the column newer holds 1.10"),
         (row, "aeg=5", "the column aeg is not in the row"),
         (row, "id=5", "the column id is a part of the key"),

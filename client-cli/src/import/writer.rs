@@ -1,0 +1,205 @@
+//! Writes the staged keys, a page at a time.
+
+use std::time::SystemTime;
+
+use hearth_client::batch::{BatchOpResult, Operation};
+use hearth_client::client::Client;
+use hearth_client::error::{Code, Error, Problem};
+use hearth_client::kv::Consistency;
+use hearth_client::txn::{Condition, Op, Txn};
+use hearthdb_model::index::IndexDefinition;
+use hearthdb_model::limits::{BULK_PAGE_BYTES_MAX, BULK_PAGE_ROWS_MAX};
+
+use super::staging::{Staged, StagedKey};
+use crate::support::bulk_write::{BulkWriter, Refusal};
+use crate::support::failure::Failure;
+use crate::support::import::{quote, write_failure};
+use crate::support::output::Output;
+use crate::support::progress::Progress;
+
+/// The policy for a key that already exists.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Existing {
+    /// Keeps it, and counts it as refused if its value differs. An import can thus be repeated.
+    Compare,
+    Skip,
+    Overwrite,
+}
+
+/// Number of keys that were written, and that were not for each reason.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub(crate) set: u64,
+    pub(crate) kept: u64,
+    pub(crate) expired: u64,
+    /// The keys that have another value, or that an index has refused.
+    pub(crate) refused: u64,
+}
+
+struct KeyWriter<'a, 'o> {
+    client: &'a Client,
+    bulk: BulkWriter<'a>,
+    existing: Existing,
+    /// Whether the last keys that were read existed. The next page is then read before it is sent.
+    expects_existing: bool,
+    counts: &'a mut Counts,
+    progress: Progress,
+    output: &'a mut Output<'o>,
+}
+
+/// Writes the keys, which the bar calls `unit`. Lists every key that is refused, since nothing else
+/// records that it is missing, and continues.
+pub(crate) async fn write_keys(
+    client: &Client,
+    mut staged: Staged,
+    existing: Existing,
+    unit: &'static str,
+    counts: &mut Counts,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    let mut writer = KeyWriter {
+        client,
+        bulk: BulkWriter::new(client, BULK_PAGE_ROWS_MAX),
+        existing,
+        expects_existing: false,
+        counts,
+        progress: Progress::new(staged.keys, unit),
+        output,
+    };
+    let mut page = Vec::new();
+    let mut page_bytes = 0;
+    for key in staged.read().map_err(Failure::Failed)? {
+        let key = key.map_err(Failure::Failed)?;
+        // The key is also in a condition.
+        page_bytes += 2 * key.key.len() + key.value.len();
+        page.push(key);
+        if page.len() == BULK_PAGE_ROWS_MAX || page_bytes >= BULK_PAGE_BYTES_MAX {
+            writer.write_page(&mut page).await?;
+            page_bytes = 0;
+        }
+    }
+    writer.write_page(&mut page).await
+}
+
+impl KeyWriter<'_, '_> {
+    /// Empties `page`.
+    async fn write_page(&mut self, page: &mut Vec<StagedKey>) -> Result<(), Failure> {
+        let total = page.len() as u64;
+        if self.expects_existing && !page.is_empty() {
+            self.remove_existing(page).await?;
+        }
+        loop {
+            let now = SystemTime::now();
+            let expired = page.extract_if(.., |key| key.expires_at.is_some_and(|it| it <= now));
+            self.counts.expired += expired.count() as u64;
+            let count = page.len().min(self.bulk.units());
+            if count == 0 {
+                self.progress.add(total, self.output);
+                return Ok(());
+            }
+            let txn = to_txn(&page[..count], self.existing, now);
+            match self.bulk.commit(&txn, count).await? {
+                Ok(_) => self.counts.set += page.drain(..count).len() as u64,
+                Err(Refusal::Condition) => {
+                    // Otherwise, the key was deleted again. It is counted, so that this loop ends.
+                    if !self.remove_existing(page).await? && count == 1 {
+                        self.count_existing(&page.remove(0), false);
+                    }
+                }
+                Err(Refusal::Row(problem)) if count == 1 => {
+                    self.refuse_row(&page.remove(0), problem).await?;
+                }
+                Err(Refusal::Row(_)) => {}
+            }
+        }
+    }
+
+    /// Removes the keys that exist from `page`, and returns whether there were any.
+    async fn remove_existing(&mut self, page: &mut Vec<StagedKey>) -> Result<bool, Failure> {
+        let reads = Vec::from_iter(page.iter().map(|key| Operation::get(&key.key)));
+        let results = self.client.batch(&reads, None).await?;
+        for (key, result) in std::mem::take(page).into_iter().zip(results) {
+            let stored = match result {
+                BatchOpResult::Read { value: Some(stored), .. } => Some(stored.0),
+                BatchOpResult::Failed { code, .. } if code == Code::KeyNotFound.as_str() => None,
+                // The stored values may be too large for one response.
+                _ => {
+                    let stored = self.client.kv_get(&key.key, Consistency::Linearizable).await?;
+                    stored.map(|stored| stored.bytes)
+                }
+            };
+            match stored {
+                Some(stored) => self.count_existing(&key, stored == key.value),
+                None => page.push(key),
+            }
+        }
+        self.expects_existing = page.len() < reads.len();
+        Ok(self.expects_existing)
+    }
+
+    fn count_existing(&mut self, key: &StagedKey, has_same_value: bool) {
+        if has_same_value || self.existing == Existing::Skip {
+            self.counts.kept += 1;
+        } else {
+            self.refuse(key, "it has another value. Pass --overwrite or --skip-existing");
+        }
+    }
+
+    /// Lists a row that an index has refused. Any other problem ends the import.
+    async fn refuse_row(
+        &mut self,
+        key: &StagedKey,
+        mut problem: Box<Problem>,
+    ) -> Result<(), Failure> {
+        if problem.index.is_none() {
+            problem.detail = format!("{}: {}", key.place, problem.detail);
+            return Err(write_failure(&key.key, problem));
+        }
+        let reason = explain_refusal(self.client, &problem, &key.value).await?;
+        self.refuse(key, &reason);
+        Ok(())
+    }
+
+    fn refuse(&mut self, key: &StagedKey, reason: &str) {
+        self.counts.refused += 1;
+        let text = format!("{}: {} was refused: {reason}", key.place, quote(&key.key));
+        self.progress.note(&text, self.output);
+    }
+}
+
+/// Each TTL is the time from `now` to the key's deadline.
+pub(crate) fn to_txn(keys: &[StagedKey], existing: Existing, now: SystemTime) -> Txn {
+    let mut txn = Txn::default();
+    for StagedKey { key, value, content_type, expires_at, .. } in keys {
+        if existing != Existing::Overwrite {
+            let (key, exists) = (key.clone(), Some(false));
+            txn.conditions.push(Condition { key, exists, ..Condition::default() });
+        }
+        let ttl = expires_at.map(|deadline| deadline.duration_since(now).unwrap_or_default());
+        txn.then.push(Op::put(key.clone(), value.clone(), content_type.clone(), ttl, None));
+    }
+    txn
+}
+
+/// Returns why an index has refused `row`. Names the row that has its value, if the client may read it.
+async fn explain_refusal(
+    client: &Client,
+    problem: &Problem,
+    row: &[u8],
+) -> Result<String, Failure> {
+    let name = problem.index.as_ref().filter(|_| problem.has_code(Code::Duplicate));
+    let index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
+    let term = index.as_ref().and_then(|index| index.term(row).ok()?);
+    let Some((index, term)) = index.zip(term) else {
+        return Ok(problem.detail.clone());
+    };
+    let position = match client.find_in_index(index.name(), term).await {
+        // The client may not read the table, or the index has just been dropped.
+        Err(Error::Api(problem)) if !problem.retryable => None,
+        position => position?,
+    };
+    Ok(match position.as_deref().and_then(|position| index.row_key(position)) {
+        Some(holder) => format!("{} has the same value in index {}", quote(holder), index.name()),
+        None => problem.detail.clone(),
+    })
+}
