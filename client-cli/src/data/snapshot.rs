@@ -108,7 +108,7 @@ async fn open_backup(backup: &Path, output: &mut Output<'_>) -> Result<Snapshot,
             push_key(&mut keys, StoredKey { key, value, content_type, revision })
         }
         Item::Index(name) => {
-            if let Ok(index) = String::from_utf8_lossy(name).parse::<IndexDefinition>() {
+            if let Ok(index) = IndexDefinition::from_internal_name(&String::from_utf8_lossy(name)) {
                 let entry = tables.entry(index.prefix().to_owned());
                 entry.or_insert_with(|| TableSummary::new(index.prefix(), None));
             }

@@ -188,12 +188,17 @@ async fn explain_refusal(
     row: &[u8],
 ) -> Result<String, Failure> {
     let name = problem.index.as_ref().filter(|_| problem.has_code(Code::Duplicate));
-    let index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
+    let mut index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
+    // The name does not tell which letters `::lower` lowers.
+    if index.as_ref().is_some_and(IndexDefinition::has_unicode_lower) {
+        let listed = client.indexes().await?.into_iter().find(|index| Some(&index.name) == name);
+        index = listed.and_then(|index| index.definition());
+    }
     let term = index.as_ref().and_then(|index| index.term(row).ok()?);
     let Some((index, term)) = index.zip(term) else {
         return Ok(problem.detail.clone());
     };
-    let position = match client.find_in_index(index.name(), term).await {
+    let position = match client.find_in_index(index.internal_name(), term).await {
         // The client may not read the table, or the index has just been dropped.
         Err(Error::Api(problem)) if !problem.retryable => None,
         position => position?,

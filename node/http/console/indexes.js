@@ -7,11 +7,17 @@ import { poll } from './page.js';
 
 const STATE_CLASSES = { ready: 'good', building: 'warn', failed: 'bad' };
 
-function indexRow({ name, state, rows, rows_done: done, entries, failure }) {
+function describeReplacement({ rows_done: done, failure }) {
+  if (!failure) return `. Its replacement, which ignores the case of every letter, has read ${formatNumber(done)}`;
+  return `. It ignores only the case of A to Z, because its replacement has failed: ${escapeInvisible(failure)}`;
+}
+
+function indexRow({ name, state, rows, rows_done: done, entries, failure, replacement }) {
   const isBuilding = state === 'building';
   const progress = [
     isBuilding && `${formatNumber(done)} of `,
     failure ? escapeInvisible(failure) : formatCount(rows, 'row'),
+    Boolean(replacement) && describeReplacement(replacement),
     isBuilding && el('progress', { value: done / (rows || 1), ariaLabel: 'Build' }),
   ];
   const status = span(STATE_CLASSES[state] ?? '', state);

@@ -31,6 +31,14 @@ fn prepare_node() -> Cluster {
     Cluster::prepare(options).unwrap()
 }
 
+/// Starts a node on the data directory of `release`, and so at its feature level.
+pub(super) async fn start_release(release: &str) -> Cluster {
+    let mut cluster = prepare_node();
+    unpack(&Path::new(FIXTURES).join(release), &cluster.node(0).data_dir);
+    cluster.restart(0).await.unwrap();
+    cluster
+}
+
 fn run(command: &mut Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {output:?}");

@@ -2,14 +2,17 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use futures_util::TryStreamExt;
 use hearth_client::client::Client;
 use hearth_client::indexes::IndexState;
 use hearth_client::store::{Index, Result, Table};
 use hearthdb_etcd_api::Code;
 use hearthdb_testkit::etcd_requests::put_request;
+use hearthdb_testkit::http::encode;
 use hearthdb_testkit::{Cluster, Options};
 use serde_json::{Value, json};
 
+use super::formats::start_release;
 use crate::fixture::{
     Printed, assert_contains, assert_error, hearth, hearth_command, start_cluster, start_etcd_with,
     wait_until,
@@ -100,6 +103,83 @@ async fn no_writer_bypasses_an_index_and_a_backup_keeps_it() {
     hearth(&restored, &format!("kv put users/x {TAKEN}")).expect_error([NAME]);
     hearth(&restored, &format!("index drop {NAME} --yes")).expect_code(0);
     restored.node(0).client.assert_put("users/x", TAKEN).await;
+}
+
+const BY_NAME: Index<Value, String, String> = USERS.unique(&["name::lower"]);
+
+/// Returns the rows that have `name`, once every kind of client has found the same.
+async fn find_by_name(cluster: &Cluster, client: &Client, name: &str) -> Vec<String> {
+    let store = client.store();
+    let found = store.list(BY_NAME.equal(name)).names().await.unwrap();
+    let streamed: Vec<_> =
+        store.list(BY_NAME).range(name..=name).stream().try_collect().await.unwrap();
+    assert!(streamed.iter().map(|entry| &entry.name).eq(&found), "{name}");
+    // A client of 0.7.0 lowers only A to Z.
+    let term = format!("s{}\0", name.to_ascii_lowercase());
+    let http = cluster.client(0);
+    let by_term =
+        http.send_ok(&format!("POST /v1/indexes/{BY_NAME}?prefix={}", encode(&term)), "{}").await;
+    let by_value = http
+        .send_ok(&format!("GET /v1/tables/users/?index=name::lower&equal={}", encode(name)), "")
+        .await;
+    for page in [&by_term, &by_value] {
+        assert_eq!(page["items"].as_array().unwrap().len(), found.len(), "{name}: {page}");
+    }
+    let unchanged = json!({"index": BY_NAME.to_string(), "prefix": term, "revision": by_term["revision"], "count": found.len()});
+    let txn = json!({"if": [{"unchanged": unchanged}], "then": [{"op": "put", "key": "seen", "text": "1"}]});
+    assert_eq!(http.send_ok("POST /v1/txn", &txn.to_string()).await["succeeded"], true, "{name}");
+    found
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_index_of_0_7_0_keeps_its_rule_until_it_is_replaced() {
+    let cluster = start_release("0.7.0").await;
+    let client = cluster.typed_client(Default::default()).unwrap();
+    let store = client.store();
+    let put =
+        async |key: &str, name: &str| store.put(USERS.key(key), &json!({ "name": name })).await;
+    let info = async || {
+        client
+            .indexes()
+            .await
+            .unwrap()
+            .into_iter()
+            .find(|it| it.name == BY_NAME.to_string())
+            .unwrap()
+    };
+    client.create_index(BY_NAME).await.unwrap();
+    for (key, name) in [("a", "émile"), ("b", "ÉMILE"), ("c", "Ärne"), ("d", "öl")] {
+        put(key, name).await.unwrap();
+    }
+    assert!(put("x", &"x".repeat(600)).await.unwrap_err().to_string().contains("the limit is 512"));
+    let assert_old_rule = async || {
+        assert_eq!(find_by_name(&cluster, &client, "Émile").await, ["b"]);
+        assert_eq!(store.list(BY_NAME).names().await.unwrap(), ["c", "b", "a", "d"]);
+        assert!(put("e", "ÄRNE").await.unwrap_err().is_duplicate(BY_NAME));
+    };
+    assert_old_rule().await;
+
+    hearth(&cluster, "cluster upgrade --commit --yes").expect_code(0);
+    wait_until("the replacement fails", async || {
+        info().await.replacement.is_some_and(|it| it.failure.is_some())
+    })
+    .await;
+    assert_contains(
+        &hearth(&cluster, "status").stdout,
+        ["users/:unique:name::lower", "users/a", "users/b"],
+    );
+    assert_eq!(cluster.client(0).get("readyz").await.unwrap().status, 200);
+    assert_old_rule().await;
+    put("x", &"x".repeat(2000)).await.unwrap();
+
+    for key in ["b", "x"] {
+        store.delete(USERS.key(key)).await.unwrap();
+    }
+    wait_until("the index is replaced", async || info().await.internal_name.is_some()).await;
+    assert_eq!(find_by_name(&cluster, &client, "ÉMILE").await, ["a"]);
+    assert_eq!(store.list(BY_NAME).range("ä".."Ö").names().await.unwrap(), ["c", "a"]);
+    assert!(put("b", "Émile").await.unwrap_err().is_duplicate(BY_NAME));
+    hearth(&cluster, "cluster verify").expect_code(0);
 }
 
 #[tokio::test]

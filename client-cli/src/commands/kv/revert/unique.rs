@@ -26,7 +26,7 @@ pub(super) fn order(
         rows.resize(row_of_key.len(), Vec::new());
         rows[row].push(*edit);
     }
-    let definitions = indexes.iter().flat_map(|index| index.name.parse::<IndexDefinition>());
+    let definitions = indexes.iter().filter_map(IndexInfo::definition);
     let unique = Vec::from_iter(definitions.filter(IndexDefinition::is_unique));
     // No row waits unless another holds a value, so the revert of a delete reads nothing here.
     if unique.is_empty() || rows.iter().all(|edits| plan.edits[edits[0]].is_insert) {

@@ -356,7 +356,8 @@ fn builds_of_a_table_share_one_pass_and_fail_alone() {
     let json = |n: u32| format!(r#"{{"a":{n},"b":{},"d":{n}}}"#, n.min(60));
     let rows = (10..80).map(|n| put(&format!("t/{n}"), json(n).as_bytes()));
     let mut state = at_level(13, rows.chain([create(UNIQUE)]));
-    apply_next(&mut state, step_of_size(&state, UNIQUE, StepSize::Large));
+    let first_step = step_of_size(&state, UNIQUE, StepSize::Large);
+    apply_next(&mut state, first_step);
     for name in ["t/:unique:b", "t/:by:d,a"] {
         apply_next(&mut state, create(name));
     }
@@ -427,7 +428,8 @@ fn drop_removes_an_index_with_its_replacement() {
     finish(&mut state, LOWER);
     set_level(&mut state, 13);
     for name in [LOWER, &format!("{LOWER}::unicode")] {
-        apply_next(&mut state, next_step(&state, name));
+        let step = next_step(&state, name);
+        apply_next(&mut state, step);
     }
     assert_eq!(state.index_status(LOWER).unwrap().replacement.unwrap().rows_done, 3);
     apply_next(&mut state, drop_index(LOWER));

@@ -3,6 +3,7 @@
 use std::ops::{Bound, RangeBounds};
 
 use chrono::{DateTime, FixedOffset, Utc};
+use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{App, Code, Index, NodeErrorKind, Result, Store, Table};
 use hearthdb_testkit::seed;
@@ -101,7 +102,7 @@ async fn random_write(store: &Store, rng: &mut StdRng) -> Result<()> {
 }
 
 fn email(payment: &Payment) -> Option<String> {
-    Some(payment.payer.as_ref()?.contact.email.to_ascii_lowercase())
+    Some(payment.payer.as_ref()?.contact.email.to_lowercase())
 }
 
 async fn check_queries(store: &Store, rng: &mut StdRng) -> Result<()> {
@@ -161,6 +162,38 @@ async fn every_query_equals_a_scan() -> Result<()> {
             random_write(&stores[0], &mut rng).await?;
         }
         check_queries(&stores[round % 2], &mut rng).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn lower_ignores_the_case_of_every_letter() -> Result<()> {
+    const USERS: Table<Contact, u64> = Table::new("users/");
+    const BY_NAME: Index<Contact, u64, String> = USERS.unique(&["email::lower"]);
+    let user = |name: &str| Contact { email: name.to_owned() };
+    let cluster = start(1, || empty_app().index(BY_NAME), &[]).await;
+    for store in [cluster.store(0), remote(&cluster, 0)] {
+        for (id, names) in (1..).zip([["emile", "Emile"], ["émile", "Émile"], ["ИВАН", "иван"]])
+        {
+            store.put(USERS.key(id), &user(names[0])).await?;
+            assert!(
+                store
+                    .put(USERS.key(9), &user(names[1]))
+                    .await
+                    .is_err_and(|it| it.is_duplicate(BY_NAME))
+            );
+            assert_eq!(store.list(BY_NAME.equal(names[1])).names().await?, [id]);
+        }
+        assert_eq!(store.list(BY_NAME.starts_with("é")).range("ÉM"..).count().await?, 1);
+        assert_eq!(store.list(BY_NAME).after(("ÉMILE", 2)).names().await?, [3]);
+        let with_own_write = store.transact(async |tx| -> Result<_> {
+            tx.put(USERS.key(4), &user("Ölof"));
+            let streamed: Vec<_> = tx.list(BY_NAME).range("É"..).stream().try_collect().await?;
+            let count = tx.list(BY_NAME.equal("öLOF")).count().await?;
+            Ok((Vec::from_iter(streamed.iter().map(|entry| entry.name)), count))
+        });
+        assert_eq!(with_own_write.await?, (vec![2, 4, 3], 1));
+        assert_eq!(store.list(BY_NAME).range("É"..).delete().await?, 3);
     }
     Ok(())
 }

@@ -6,8 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::Router;
 use axum::routing::get;
 use hearth::testing::Cluster;
-use hearth::{App, Code, NodeErrorKind, Result, Store};
+use hearth::{App, Code, NodeErrorKind, Result, Store, Table};
 use hearthdb_testkit::http::encode;
+use serde_json::{Value, json};
 use tokio::net::TcpStream;
 
 use super::{BY_BUYER, BY_CODE, TICKETS, app, coded, fill};
@@ -136,4 +137,38 @@ async fn a_compute_only_node_does_not_wait() {
     let node = app().start(config(["--compute-only", "--no-auth", ANY_PORTS[0]])).await.unwrap();
     node.ready().await.unwrap();
     node.shutdown().await.unwrap();
+}
+
+const ROWS: Table<Value, u64> = Table::new("rows/");
+
+/// Returns an application with an index on each of the first `count` fields of a table.
+fn with_indexes(count: usize) -> App {
+    (0..count).fold(empty_app(), |app, field| {
+        let name: &'static str = format!("f{field}").leak();
+        app.index(ROWS.index::<Option<u64>>(vec![name].leak()))
+    })
+}
+
+#[tokio::test]
+async fn a_declaration_beyond_a_limit_fails_before_any_build() {
+    let error = Cluster::start(1, || with_indexes(33)).await.unwrap_err();
+    assert_eq!(error.kind(), NodeErrorKind::Application);
+    assert!(format!("{error:#}").contains("f32: the limit of 32 indexes for a row"), "{error:#}");
+
+    let (versions, release) = two_versions(|| with_indexes(32));
+    let mut cluster = start(1, versions, &[]).await;
+    cluster.store(0).put(ROWS.key(1), &json!({"f31": 1})).await.unwrap();
+    let unused = "/v1/indexes/rows/:by:unused";
+    assert_eq!(api(&cluster, 0).send(&format!("PUT {unused}"), &[], "").await.status, 204);
+    release();
+    let error = cluster.restart(0).await.unwrap_err().to_string();
+    assert!(error.contains("f31 cannot be built: the limit of 32 indexes"), "{error}");
+    let http = api(&cluster, 0);
+    let count =
+        async || http.send_ok("GET /v1/indexes", "").await["items"].as_array().unwrap().len();
+    assert_eq!(count().await, 1);
+
+    assert_eq!(http.send(&format!("DELETE {unused}"), &[], "").await.status, 204);
+    wait_until("the node serves", async || is_serving(&cluster, 0).await).await;
+    assert_eq!(count().await, 32);
 }
