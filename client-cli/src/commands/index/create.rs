@@ -1,6 +1,7 @@
 //! `hearth index create`
 
 use hearth_client::client::Client;
+use hearth_client::indexes::IndexState;
 use hearth_client::kv::Consistency;
 use hearth_client::list::PAGE_KEYS_MAX;
 use hearth_client::tables::{ColumnType, RowQuery, TableSummary};
@@ -8,11 +9,13 @@ use hearthdb_api::tables::is_inside;
 use hearthdb_model::index::{Cast, Field, IndexDefinition, Timestamp};
 use serde_json::value::RawValue;
 
+use super::list::describe;
+use super::wait::wait_while;
 use crate::data::rows::Cell;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-/// Starts to build an index, unless it exists.
+/// Builds an index, unless it exists. It waits for the build only on a terminal.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:\n  \
         hearth index create users/:unique:email\n  \
@@ -38,8 +41,20 @@ impl Create {
             check_fields(client, &index, output).await?;
         }
         client.create_index(&self.name).await?;
-        output.note(&format!("index {} declared. See `hearth index list`", self.name));
-        Ok(())
+        let name = &self.name;
+        if !output.is_terminal() {
+            output.note(&format!("index {name} declared. See `hearth index list`"));
+            return Ok(());
+        }
+        output.note(&format!("index {name} declared. Its build continues if you press Ctrl-C"));
+        match wait_while(client, name, IndexState::Building).await? {
+            Some(index) if index.state == IndexState::Ready => {
+                output.note(&describe(&index));
+                Ok(())
+            }
+            Some(index) => Err(Failure::Failed(describe(&index))),
+            None => Err(Failure::Failed(format!("index {name} was dropped during its build"))),
+        }
     }
 }
 
