@@ -193,11 +193,17 @@ impl Run {
     /// Writes `count` keys with `prefix` in one transaction, so that they share a value file. Each
     /// value has `bytes` bytes, and differs from the others and from its predecessor.
     pub(super) async fn put(&mut self, prefix: &str, count: usize, bytes: usize) -> Result<()> {
-        let mut operations = Vec::new();
-        for number in 0..count {
-            let key = format!("{prefix}{number}");
+        let entry = |number| {
             let word = format!("{:016x}", rand::random::<u64>());
-            let text = word.repeat(bytes / word.len());
+            (format!("{prefix}{number}"), word.repeat(bytes / word.len()))
+        };
+        self.put_all((0..count).map(entry).collect()).await
+    }
+
+    /// Writes keys and their texts in one transaction.
+    pub(super) async fn put_all(&mut self, entries: Vec<(String, String)>) -> Result<()> {
+        let mut operations = Vec::new();
+        for (key, text) in entries {
             operations.push(json!({ "op": "put", "key": key, "text": text }));
             self.values.insert(key, text);
         }

@@ -2,9 +2,11 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::Outcome;
@@ -63,6 +65,8 @@ pub enum Stage {
     Restore,
     /// An application commits exactly-once transactions on an indexed table, and runs their jobs.
     Application,
+    /// An idle node builds two indexes in one pass of large steps, and drops one.
+    Indexes,
 }
 
 impl Stage {
@@ -71,7 +75,7 @@ impl Stage {
         match self {
             Self::Bootstrap => ("create", "identity"),
             Self::Restart => ("read", "base-"),
-            Self::Checkpoint | Self::Application => ("sync", "journal"),
+            Self::Checkpoint | Self::Application | Self::Indexes => ("sync", "journal"),
             Self::Collection => ("remove", "values-"),
             Self::Compaction => ("write", "base-"),
             Self::LogRotation => ("remove", ".wal"),
@@ -216,7 +220,7 @@ impl Scenario {
     /// Performs the steps of `stage`. Returns the node that must now have all values.
     async fn run_stage(&self, stage: Stage, run: &mut Run) -> Result<usize> {
         let saved = match stage {
-            Stage::Bootstrap | Stage::Restore | Stage::Application => None,
+            Stage::Bootstrap | Stage::Restore | Stage::Application | Stage::Indexes => None,
             Stage::Checkpoint | Stage::Collection => Some(&self.three_value_files),
             Stage::Compaction => Some(&self.long_journals),
             Stage::LogRotation => Some(&self.long_log),
@@ -255,6 +259,7 @@ impl Scenario {
                 }
                 run.wait_checkpoint(LEADER).await?;
             }
+            Stage::Indexes => build_and_drop_indexes(run).await?,
             Stage::Collection => {
                 start_idle_target(run).await?;
                 collect_garbage(run).await?;
@@ -377,6 +382,50 @@ async fn start_idle_target(run: &mut Run) -> Result<()> {
     run.start_target(LEADER).await?;
     run.injector.set_active(true);
     Ok(())
+}
+
+async fn build_and_drop_indexes(run: &mut Run) -> Result<()> {
+    /// Several small steps, or one large one.
+    const ROWS: usize = 300;
+    /// Longer than a node takes to count as idle.
+    const IDLE_TIME: Duration = Duration::from_millis(300);
+    let names = ["rows/:by:n", "rows/:unique:name::lower"];
+    let row = |n| json!({ "n": n % 7, "name": format!("É{n}"), "text": "x".repeat(SMALL_BYTES) });
+    run.start_target(LEADER).await?;
+    run.put_all((0..ROWS).map(|n| (format!("rows/{n}"), row(n).to_string())).collect()).await?;
+    run.wait_checkpoint(LEADER).await?;
+    tokio::time::sleep(IDLE_TIME).await;
+    run.injector.set_active(true);
+
+    let are_listed = async |client: &Client, expected: &[&str]| {
+        let list = client.get_json("v1/indexes").await?;
+        let items = list["items"].as_array().context("no items in the list")?;
+        let is_complete = |(item, name): (&Value, &&str)| {
+            item["name"] == *name && item["state"] == "ready" && item["entries"] == ROWS
+        };
+        ensure!(
+            items.len() == expected.len() && items.iter().zip(expected).all(is_complete),
+            "{list}"
+        );
+        Ok(())
+    };
+    // A fault may fail a build, which a declaration restarts.
+    let build = async |client: &Client| {
+        for name in names {
+            client.request_ok(&format!("PUT /v1/indexes/{name}"), String::new()).await?;
+        }
+        tokio::time::sleep(IDLE_TIME).await;
+        are_listed(client, &names).await
+    };
+    run.retry(LEADER, "the indexes are ready", build).await?;
+    let drop_first = async |client: &Client| {
+        // A repetition gets 404.
+        client.request(&format!("DELETE /v1/indexes/{}", names[0]), &[], String::new()).await?;
+        tokio::time::sleep(IDLE_TIME).await;
+        are_listed(client, &names[1..]).await
+    };
+    run.retry(LEADER, "an index is dropped", drop_first).await?;
+    run.wait_checkpoint(LEADER).await
 }
 
 fn total_bytes(run: &Run, file_type: FileType) -> Result<u64> {

@@ -73,7 +73,8 @@ impl State {
     ) -> io::Result<CommittedWrite> {
         let DecodedCommand { clock_ms, data_bytes_max, mut context, idempotency, op, .. } = command;
         self.clock_ms = self.clock_ms.max(clock_ms);
-        changes.ordinary_writes += u64::from(!context.bulk);
+        let begins_bulk_work = matches!(op, Op::CreateIndex { .. } | Op::DropIndex { .. });
+        changes.ordinary_writes += u64::from(!context.bulk && !begins_bulk_work);
         if let Err(rejection) = self.authorize(&context, &op) {
             return Ok(self.outcome(Reply::Rejected(rejection)));
         }
