@@ -3,7 +3,7 @@
 
 tools=$PWD/target/tools
 # etcd comes first because a system may have a version that is too old.
-PATH=$tools/etcd/bin:$PATH:$tools/conda/bin:/usr/sbin:/sbin
+PATH=$tools/etcd/bin:$PATH:$tools/conda/bin:/usr/sbin:/sbin:$tools/python/bin
 # A separate tag, so that an unoptimised CI build never replaces the user's hearth:local.
 export HEARTH_IMAGE=${HEARTH_IMAGE:-hearth:ci}
 

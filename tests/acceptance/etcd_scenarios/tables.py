@@ -16,17 +16,17 @@ import threading
 import duckdb
 import requests
 
-from . import sql_answers
+from . import sql, sql_answers
 from .patroni import POSTGRES
 from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, run, wait_until
 
 HERE = pathlib.Path(__file__).resolve().parent
 GUIDE = HERE.parents[2] / "docs/how-to/move-tables.md"
 TABLES = "customer", "payment", "stock"
-# Each query, or a pair of PostgreSQL's and SQLite's.
+# Each query, or a pair of PostgreSQL's and DuckDB's.
 QUERIES = [
     ("SELECT to_char(paid_at AT TIME ZONE 'UTC', 'YYYY-MM'), sum(amount) FROM payment GROUP BY 1 ORDER BY 1",
-     "SELECT strftime('%Y-%m', paid_at), sum(amount) FROM payment GROUP BY 1 ORDER BY 1"),
+     "SELECT strftime(paid_at, '%Y-%m'), sum(amount) FROM payment GROUP BY 1 ORDER BY 1"),
     """SELECT name, count(*), sum(amount) FROM customer JOIN payment USING (customer_id)
        GROUP BY name ORDER BY 3 DESC LIMIT 10""",
     """SELECT country, count(*), count(avatar) FROM customer c
@@ -35,15 +35,13 @@ QUERIES = [
     "SELECT avg(amount), min(amount), max(amount), sum(amount / 8), count(refunded_at) FROM payment",
     """SELECT payment_id, sum(amount) OVER (ORDER BY payment_id) FROM payment WHERE customer_id = '1'
        ORDER BY payment_id""",
-    ("SELECT tag, count(*) FROM customer, unnest(tags) tag GROUP BY 1 ORDER BY 1 NULLS FIRST",
-     "SELECT tag.value, count(*) FROM customer, json_each(tags) tag GROUP BY 1 ORDER BY 1"),
+    ("SELECT tag, count(*) FROM customer, unnest(tags) tag GROUP BY 1 ORDER BY 1",
+     "SELECT tag, count(*) FROM customer, unnest(tags::varchar[]) t(tag) GROUP BY 1 ORDER BY 1"),
     """SELECT customer.customer ->> 'plan', sum(CAST(customer.customer ->> 'seats' AS int)) FROM customer
        WHERE customer_id <= 200 GROUP BY 1 ORDER BY 1""",
     """SELECT warehouse, count(DISTINCT product), sum(quantity), count(*) FILTER (WHERE quantity IS NULL)
        FROM stock WHERE day BETWEEN '2026-01-03' AND '2026-01-08' GROUP BY 1 ORDER BY 1""",
-    ("SELECT avg(extract(epoch FROM refunded_at - paid_at)) FROM payment WHERE paid_at >= '2026-11-30 12:00Z'",
-     """SELECT avg(unixepoch(refunded_at) - unixepoch(paid_at)) FROM payment
-        WHERE unixepoch(paid_at) >= unixepoch('2026-11-30 12:00Z')"""),
+    "SELECT avg(extract(epoch FROM refunded_at - paid_at)) FROM payment WHERE paid_at >= '2026-11-30 12:00:00Z'",
     """WITH totals AS (SELECT customer_id, sum(amount) AS total FROM payment GROUP BY 1 HAVING count(*) > 15)
        SELECT country, rank() OVER (ORDER BY avg(total) DESC), avg(total)
        FROM totals LEFT JOIN customer USING (customer_id) GROUP BY country ORDER BY 2""",
@@ -129,20 +127,22 @@ def reports(shell):
 
 
 def other_readers(shell):
-    """DuckDB and sqlite3 read the exports, and the saved database"""
+    """DuckDB and sqlite3 read the exports, and DuckDB the saved database"""
     shell.follow("Analyse elsewhere")
     query = "SELECT count(*), round(sum(CAST(amount AS decimal(12, 2))) * 100), count(nullif(refunded_at::text, '')) FROM {}"
     expected = [float(it) for it in shell.psql(query.format("payment")).split("|")]
     for name in "payment.csv", "payment.jsonl":
         [result] = duckdb.sql(query.format(f"'{shell.directory / name}'")).fetchall()
         ensure_equal(f"DuckDB on {name}", expected, list(result))
+    with duckdb.connect(shell.directory / "shop.duckdb", read_only=True) as saved:
+        ensure_equal("the saved database", expected, list(saved.sql(query.format("payment")).fetchall()[0]))
+    ensure_equal("its mode", 0o600, (shell.directory / "shop.duckdb").stat().st_mode & 0o777)
     query = query.replace("::text", "").format("payment")
-    for arguments in ["shop.db"], [":memory:", ".import --csv payment.csv payment"]:
-        result = shell.run("sqlite3", *arguments, query)
-        ensure_equal(f"sqlite3 {arguments}", expected, [float(it) for it in result.split("|")])
+    result = shell.run("sqlite3", ":memory:", ".import --csv payment.csv payment", query)
+    ensure_equal("sqlite3", expected, [float(it) for it in result.split("|")])
     names = duckdb.sql(f"SELECT name FROM '{shell.directory}/customer.csv' WHERE customer_id = 202")
     ensure_equal("the text", 'a,"b"\\ \r\n\\.\né', names.fetchall()[0][0])
-    ensure("exists" in shell.hearth("sql", "--save", "shop.db", status=1), "a file was replaced")
+    ensure("exists" in shell.hearth("sql", "--save", "shop.duckdb", status=1), "a file was replaced")
 
 
 def lookups(shell):
@@ -232,8 +232,8 @@ def application_rows(shell):
     shell.call("move_out", "login")
     for name, column in columns.items():
         ensure_equal(name, "t\n", shell.psql(f"SELECT {name} = '{column[3]}' FROM login"))
-    query = "SELECT unixepoch(jiff) AS a, unixepoch(numbers) AS b, naive = readable AS c, length(blob) AS d FROM login"
-    ensure_equal("SQL", [{"a": 1799496000, "b": 1799496000, "c": 1, "d": 3}], shell.rows("sql", query))
+    query = "SELECT epoch_ms(jiff) AS a, epoch_ms(numbers) AS b, naive = readable AS c, octet_length(blob) AS d FROM login"
+    ensure_equal("SQL", [{"a": 1799496000500, "b": 1799496000500, "c": True, "d": 3}], shell.rows("sql", query))
 
 
 def snapshots(shell):
@@ -305,7 +305,7 @@ def prompt(shell):
         shell.hearth("kv", "delete", f"debit/{7:020}")
         for line, expected in (count, "8500"), (".refresh\n", r"refresh\W"), (count, "8499"):
             enter(line, expected)
-        endless = "WITH RECURSIVE n AS (SELECT 1 UNION ALL SELECT 1 FROM n) SELECT 6000 + 1 FROM n;\n"
+        endless = "SELECT 6000 + 1 FROM range(100000000000000);\n"
         enter(endless, "6001", "")
         process.send_signal(signal.SIGINT)
         enter("", "interrupted")
@@ -334,6 +334,6 @@ def drops(shell):
 
 def check(sandbox, cluster):
     shell = Shell(sandbox, cluster)
-    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, snapshots, prompt, drops:
+    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, *sql.TESTS, snapshots, prompt, drops:
         test(shell)
         sandbox.passed(test.__doc__)
