@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-pub(crate) use hearthdb_model::terminal::{
-    escape_line as escape_control_chars, quote_path, shell_quote,
-};
-
 /// Formats a count with a noun that has a regular plural: `1 key`, `2 keys`.
 pub(crate) fn format_count(count: u64, noun: &str) -> String {
     let suffix = if count == 1 { "" } else { "s" };

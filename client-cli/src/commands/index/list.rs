@@ -2,10 +2,10 @@
 
 use hearth_client::client::Client;
 use hearth_client::indexes::{IndexInfo, IndexReplacement, IndexState};
+use hearthdb_model::terminal::escape_line;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::text::escape_control_chars;
 
 /// Lists the indexes of the tables that the principal may read.
 #[derive(Debug, clap::Args)]
@@ -68,5 +68,5 @@ pub(crate) fn describe(index: &IndexInfo) -> String {
         (.., IndexState::Building) => format!("is building ({})", progress(index)),
         (.., state) => format!("is {state}"),
     };
-    escape_control_chars(&format!("index {} {state}", index.name))
+    escape_line(&format!("index {} {state}", index.name))
 }
