@@ -78,9 +78,7 @@ impl Logs {
                 signal = &mut interrupted => return Ok(signal?),
             };
             match event {
-                LogEvent::Line(line) if output.format == Format::Json => {
-                    output.json_text(&line.json)?
-                }
+                LogEvent::Line(line) if output.format == Format::Json => output.line(&line.json)?,
                 LogEvent::Line(line) => print_line(&line, &mut nodes, output)?,
                 LogEvent::Opened(endpoint) if is_reconnecting => {
                     is_reconnecting = false;

@@ -63,5 +63,5 @@ pub(crate) fn age_row(name: &str, age: u8) -> String {
 
 /// Prints whole lines, if there are any. They stay exact, except that a terminal gets no control character.
 pub(crate) fn print(lines: &str, output: &mut Output<'_>) -> Result<(), Failure> {
-    lines.strip_suffix('\n').map_or(Ok(()), |lines| output.line(lines))
+    output.bytes(lines.as_bytes())
 }

@@ -72,7 +72,7 @@ impl Printer {
                 let mut line = String::new();
                 let names = self.names.iter().map(String::as_str);
                 push_json_object(&mut line, names.zip(cells.iter().map(Cow::Borrowed)));
-                output.json_text(&line)
+                output.line(&line)
             }
         }
     }

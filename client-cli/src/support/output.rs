@@ -31,7 +31,7 @@ pub struct Output<'a> {
     pub format: Format,
     /// Whether the output is a terminal. If so, a missing final newline is added and control
     /// characters are never printed.
-    pub(crate) is_terminal: bool,
+    is_terminal: bool,
     /// Whether colours are enabled.
     pub(crate) coloured: bool,
     sink: Box<dyn Write + 'a>,
@@ -91,9 +91,10 @@ impl Output<'_> {
         let _ = writeln!(self.notes, "hearth: {}", escape_line(&redact(text)));
     }
 
-    /// Writes one line of text.
+    /// Writes one line of text or JSON. Control characters are escaped even in a pipe, which may
+    /// end at a terminal.
     pub fn line(&mut self, text: &str) -> Result<(), Failure> {
-        self.bytes(text.as_bytes())?;
+        self.sink.write_all(escape_lines(text).as_bytes())?;
         Ok(self.sink.write_all(b"\n")?)
     }
 
@@ -104,13 +105,7 @@ impl Output<'_> {
         let text = serde_json::to_string(value).map_err(|error| {
             Failure::Failed(format!("cannot encode the result as JSON: {error}"))
         })?;
-        self.json_text(&text)
-    }
-
-    /// Writes JSON that is on one line. JSON allows some control characters in a string, but their
-    /// escapes mean the same.
-    pub fn json_text(&mut self, json: &str) -> Result<(), Failure> {
-        self.line(&escape_lines(json))
+        self.line(&text)
     }
 
     /// Writes `value` as JSON or `text` as a line, depending on the format.
@@ -145,7 +140,11 @@ impl Output<'_> {
 
     /// Writes a key on its own line. Control characters are escaped only on a terminal.
     pub fn write_key(&mut self, key: &str) -> Result<(), Failure> {
-        if self.is_terminal { self.line(&escape_line(key)) } else { self.line(key) }
+        if self.is_terminal {
+            self.line(&escape_line(key))
+        } else {
+            self.bytes(format!("{key}\n").as_bytes())
+        }
     }
 
     /// Writes one line that consists of `spans`, each in its style if colours are enabled. Escapes
@@ -306,9 +305,9 @@ mod tests {
         let escaped = r"a\u001b\u009b\u202e";
         let text = printed(|output| {
             output.json(&stored).unwrap();
+            output.write_key(stored).unwrap();
             output.line(stored).unwrap();
             output.is_terminal = true;
-            output.line(stored).unwrap();
             output.bytes(&[stored.as_bytes(), b"\x9b"].concat()).unwrap();
         });
         assert_eq!(text, format!("\"{escaped}\"\n{stored}\n{escaped}\n{escaped}\u{fffd}"));

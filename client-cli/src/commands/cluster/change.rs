@@ -93,9 +93,7 @@ pub(super) fn print_preview(
 ) -> Result<(), Failure> {
     match output.format {
         Format::Json => {
-            let mut preview = Output::to_writers(Format::Table, stderr, io::sink());
-            preview.is_terminal = true;
-            print_change(planned, &mut preview)?
+            print_change(planned, &mut Output::to_writers(Format::Table, stderr, io::sink()))?
         }
         Format::Table => print_change(planned, output)?,
     }
