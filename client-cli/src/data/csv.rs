@@ -7,8 +7,6 @@
 use std::borrow::Borrow;
 
 use super::rows::Cell;
-use crate::support::failure::Failure;
-use crate::support::output::Output;
 
 /// The first line of an export of ages.
 pub(crate) const AGES_HEADER: &str = "name,age\n";
@@ -35,7 +33,7 @@ pub(crate) fn push_row<'a>(
     line.push('\n');
 }
 
-/// Returns a line for a spreadsheet. Text that could run as a formula gets a leading apostrophe.
+/// Returns a line for a spreadsheet, without its end. Text that could run as a formula gets a leading apostrophe.
 pub(crate) fn spreadsheet_row(cells: &[Cell<'_>]) -> String {
     let harmless = cells.iter().map(|cell| match (cell, cell.to_text()) {
         (Cell::Text(_) | Cell::Nested(_), Some(text)) if may_be_formula(&text) => {
@@ -45,6 +43,7 @@ pub(crate) fn spreadsheet_row(cells: &[Cell<'_>]) -> String {
     });
     let mut line = String::new();
     push_row(&mut line, harmless);
+    line.pop();
     line
 }
 
@@ -59,9 +58,4 @@ pub(crate) fn age_row(name: &str, age: u8) -> String {
     let mut line = String::new();
     push_row(&mut line, [Cell::Text(name.into()), Cell::Number(age.to_string().into())]);
     line
-}
-
-/// Prints whole lines, if there are any. They stay exact, except that a terminal gets no control character.
-pub(crate) fn print(lines: &str, output: &mut Output<'_>) -> Result<(), Failure> {
-    output.bytes(lines.as_bytes())
 }

@@ -146,7 +146,7 @@ impl Flattener {
         for (position, default) in &self.defaults {
             if cells[*position] == Cell::Absent {
                 self.layout +=
-                    u64::from(self.columns[*position].observe(&Cell::from_stored(default)));
+                    u64::from(self.columns[*position].observe(&Cell::from_json(default)));
             }
         }
         for (column, cell) in self.columns.iter_mut().zip(&cells) {
@@ -158,7 +158,7 @@ impl Flattener {
         let flattener = &*self;
         for (position, default) in &flattener.defaults {
             if cells[*position] == Cell::Absent {
-                cells[*position] = Cell::from_stored(default);
+                cells[*position] = Cell::from_json(default);
             }
         }
         Ok(FlatRow { flattener, key, cells })
@@ -182,7 +182,7 @@ impl Flattener {
                 cells.push(Cell::Absent);
             }
 
-            let (column, cell) = (&mut self.columns[position], Cell::from_stored(json));
+            let (column, cell) = (&mut self.columns[position], Cell::from_json(json));
             if !is_of_type(column.info.r#type, json, &cell) {
                 column.mistyped_row.get_or_insert_with(|| row_name(&self.table, key));
             }

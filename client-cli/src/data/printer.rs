@@ -66,7 +66,7 @@ impl Printer {
             }
             Layout::Csv => {
                 self.flush(output)?;
-                csv::print(&csv::spreadsheet_row(cells), output)
+                output.line(&csv::spreadsheet_row(cells))
             }
             Layout::Json => {
                 let mut line = String::new();
@@ -84,7 +84,7 @@ impl Printer {
             Layout::Table => self.table.write(std::mem::take(&mut self.pending), output),
             Layout::Csv if is_header_due => {
                 let names = Vec::from_iter(self.names.iter().map(|name| Cell::Text(name.into())));
-                csv::print(&csv::spreadsheet_row(&names), output)
+                output.line(&csv::spreadsheet_row(&names))
             }
             Layout::Csv | Layout::Json => Ok(()),
         }

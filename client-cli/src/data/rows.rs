@@ -31,22 +31,19 @@ pub(crate) enum Cell<'a> {
 }
 
 impl<'a> Cell<'a> {
-    /// Fails for a string that is not Unicode.
-    pub(crate) fn from_json(json: &'a RawValue) -> serde_json::Result<Self> {
+    pub(crate) fn from_json(json: &'a RawValue) -> Self {
         let json = json.get();
-        Ok(match json.as_bytes().first() {
+        match json.as_bytes().first() {
             Some(b'n') => Self::Null,
             Some(first @ (b't' | b'f')) => Self::Boolean(*first == b't'),
             Some(b'[' | b'{') => Self::Nested(json),
-            Some(b'"') if json.contains('\\') => Self::Text(serde_json::from_str(json)?),
+            // JSON permits half of a surrogate pair, which no text can hold.
+            Some(b'"') if json.contains('\\') => {
+                serde_json::from_str(json).map_or(Self::Nested(json), Self::Text)
+            }
             Some(b'"') => Self::Text(json[1..json.len() - 1].into()),
             _ => Self::Number(json.into()),
-        })
-    }
-
-    /// Keeps a string as JSON if it has half of a surrogate pair, which no text can hold.
-    pub(crate) fn from_stored(json: &'a RawValue) -> Self {
-        Self::from_json(json).unwrap_or(Self::Nested(json.get()))
+        }
     }
 
     pub(crate) fn from_bytes(bytes: &'a [u8]) -> Self {

@@ -16,7 +16,7 @@ fn only_csv_for_a_spreadsheet_changes_text_that_could_be_a_formula() {
     csv::push_row(&mut exact, cells.clone());
     let expected = "\"'=1+1\",\"'+1\",\"'-1+A1\",\"'@SUM(1)\",\"' \n=1\",\"'\tx\",\"'＝1\",\
         \"a=\"\"b\"\"\",\"\",-5,\n";
-    assert_eq!(csv::spreadsheet_row(&cells), expected);
+    assert_eq!(csv::spreadsheet_row(&cells) + "\n", expected);
     assert_eq!(exact, expected.replace('\'', ""));
 }
 

@@ -5,7 +5,7 @@ use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
 use indicatif::ProgressBar;
 
-use crate::data::csv::{self, AGES_HEADER, age_row};
+use crate::data::csv::{AGES_HEADER, age_row};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::progress::counter;
@@ -37,7 +37,7 @@ impl Export {
         loop {
             let page = client.list_names(&self.prefix, after.as_deref()).await?;
             if after.is_none() {
-                csv::print(AGES_HEADER, output)?;
+                output.bytes(AGES_HEADER.as_bytes())?;
             }
             let mut lists = stream::iter(&page.items)
                 .map(|item| client.list_ages(&item.name, Consistency::Linearizable))
@@ -45,7 +45,7 @@ impl Export {
             while let Some(list) = lists.try_next().await? {
                 ages += list.len() as u64;
                 let rows: String = list.iter().map(|(name, age)| age_row(name, *age)).collect();
-                csv::print(&rows, output)?;
+                output.bytes(rows.as_bytes())?;
                 progress.set_position(ages);
             }
             drop(lists);

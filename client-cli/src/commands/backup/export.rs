@@ -11,7 +11,7 @@ use hearthdb_model::keys::{
 use super::list::BeforeArgs;
 use crate::data::backup::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use crate::data::backup::summary::{format_taken, omitted_lines};
-use crate::data::csv::{self, AGES_HEADER, age_row};
+use crate::data::csv::{AGES_HEADER, age_row};
 use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -156,8 +156,8 @@ async fn export_ages(
     if list.is_empty() {
         return Err(no_match(&header, &format!("age list {wanted:?}")));
     }
-    csv::print(AGES_HEADER, output)?;
-    list.iter().try_for_each(|age| csv::print(&age_row(wanted, *age), output))?;
+    output.bytes(AGES_HEADER.as_bytes())?;
+    list.iter().try_for_each(|age| output.bytes(age_row(wanted, *age).as_bytes()))?;
     Ok((header, format_count(list.len() as u64, "age")))
 }
 

@@ -97,7 +97,7 @@ fn find_problem(table: &TableSummary, field: Field<'_>, rows: &[&RawValue]) -> O
     let mut stored = 0;
     for json in rows.iter().filter_map(|row| field.value(row.get().as_bytes()).ok()) {
         stored += 1;
-        values.push(Cell::from_stored(serde_json::from_slice(json).ok()?));
+        values.push(Cell::from_json(serde_json::from_slice(json).ok()?));
     }
     values.retain(|value| *value != Cell::Null);
     let is_declared = |name: &str| table.columns.iter().any(|column| column == name);

@@ -103,7 +103,7 @@ impl Export {
             written.map_err(|error| Failure::file("write", path, error))?;
         }
 
-        csv::print(&header, output)?;
+        output.bytes(header.as_bytes())?;
         print_file(&mut file, output)?;
         output.flush()?;
         let rows = format_count(rows, "row");
@@ -163,6 +163,7 @@ async fn stage(
     Ok((flattener, file, rows))
 }
 
+/// Prints whole lines at a time, so that no character is split for a terminal.
 fn print_file(file: &mut SpooledTempFile, output: &mut Output<'_>) -> Result<(), Failure> {
     file.rewind().map_err(file_failure)?;
     let mut file = BufReader::new(file);
@@ -171,10 +172,10 @@ fn print_file(file: &mut SpooledTempFile, output: &mut Output<'_>) -> Result<(),
         chunk.clear();
         file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk).map_err(file_failure)?;
         file.read_until(b'\n', &mut chunk).map_err(file_failure)?;
-        match str::from_utf8(&chunk).map_err(io::Error::other).map_err(file_failure)? {
-            "" => return Ok(()),
-            lines => csv::print(lines, output)?,
+        if chunk.is_empty() {
+            return Ok(());
         }
+        output.bytes(&chunk)?;
     }
 }
 
@@ -257,7 +258,7 @@ fn format_array(json: &str, elements: Elements, dimensions_max: usize) -> Option
     let quote = |text: &str| format!("\"{}\"", text.replace('\\', r"\\").replace('"', r#"\""#));
     let mut texts = Vec::new();
     for element in serde_json::from_str::<Vec<&RawValue>>(json).ok()? {
-        texts.push(match Cell::from_stored(element) {
+        texts.push(match Cell::from_json(element) {
             Cell::Null => "NULL".to_owned(),
             _ if elements == Elements::Json => quote(element.get()),
             Cell::Nested(json) if json.starts_with('[') && dimensions_max > 1 => {
