@@ -18,6 +18,7 @@ use serde::Serialize;
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::progress::with_spinner;
 use crate::support::text::format_size;
 
 /// The files that have no key or value even if a member does not omit those.
@@ -80,7 +81,7 @@ impl Diagnose {
             .open(&path)
             .map_err(write_error)?;
 
-        let diagnoses = collect_diagnostics(client).await;
+        let diagnoses = with_spinner("collecting diagnostics", collect_diagnostics(client)).await;
         let written = if diagnoses.iter().any(|diagnosis| diagnosis.error.is_none()) {
             write_archive(file, &directory, now, &diagnoses).map_err(write_error)
         } else {

@@ -4,7 +4,6 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 
 use console::{Alignment, Style, measure_text_width, pad_str};
 use hearthdb_model::terminal::{escape_line, escape_lines};
-use indicatif::ProgressStyle;
 use serde::Serialize;
 
 use super::failure::Failure;
@@ -233,11 +232,6 @@ impl StreamingTable {
         }
         line.trim_end().to_owned()
     }
-}
-
-/// Returns the style of a progress bar.
-pub(crate) fn progress_style(template: &str) -> ProgressStyle {
-    ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }
 
 /// Returns whether `bytes` is UTF-8 text without control characters that a terminal would

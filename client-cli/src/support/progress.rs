@@ -31,6 +31,12 @@ pub(crate) fn counter(unit: &'static str) -> ProgressBar {
     custom_bar(None, "{spinner} {pos} {msg}").with_message(unit)
 }
 
+/// Returns a [`counter`] for a command that prints its results as it goes. On a terminal, those show the
+/// progress, and a counter would garble them.
+pub(crate) fn output_counter(unit: &'static str, output: &Output<'_>) -> ProgressBar {
+    if output.is_terminal() { ProgressBar::hidden() } else { counter(unit) }
+}
+
 /// Returns a spinner with the elapsed time, for a wait that cannot be measured.
 pub(crate) fn spinner(activity: &'static str) -> ProgressBar {
     let spinner = custom_bar(None, "{spinner} {msg}, {elapsed}").with_message(activity);

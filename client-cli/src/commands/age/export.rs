@@ -3,12 +3,11 @@
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hearth_client::client::Client;
 use hearth_client::kv::Consistency;
-use indicatif::ProgressBar;
 
 use crate::data::csv::{AGES_HEADER, age_row};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::progress::counter;
+use crate::support::progress::output_counter;
 use crate::support::text::format_count;
 
 /// Number of lists that are read concurrently.
@@ -33,7 +32,7 @@ impl Export {
     /// Prints the rows, and a summary on stderr.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let (mut after, mut ages) = (None, 0);
-        let progress = if output.is_terminal() { ProgressBar::hidden() } else { counter("ages") };
+        let progress = output_counter("ages", output);
         loop {
             let page = client.list_names(&self.prefix, after.as_deref()).await?;
             if after.is_none() {

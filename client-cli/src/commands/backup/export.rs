@@ -15,6 +15,7 @@ use crate::data::csv::{AGES_HEADER, age_row};
 use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::progress::{counter, output_counter};
 use crate::support::text::format_count;
 
 /// The keys that only a prefix at or below these selects. Their import would repeat jobs, and undo
@@ -77,7 +78,9 @@ async fn export_keys(
         let mut others = EXPLICIT_PREFIXES.iter().filter(|other| !prefix.starts_with(**other));
         others.any(|other| key.starts_with(other.as_bytes()))
     };
+    let progress = output_counter("items read", output);
     let header = read_items(file, |item| {
+        progress.inc(1);
         match item {
             Item::Header { revision, clock_offset_ms } => {
                 offset_ms = clock_offset_ms;
@@ -112,6 +115,7 @@ async fn export_keys(
         Ok(())
     })
     .await?;
+    drop(progress);
     if let Some(key) = binary_key {
         return Err(Failure::Failed(format!(
             "the export is incomplete: the key \"{key}\" is not UTF-8. Choose a prefix without it, \
@@ -144,7 +148,9 @@ async fn export_ages(
     output: &mut Output<'_>,
 ) -> Result<(Header, String), Failure> {
     let mut list = Vec::new();
+    let progress = counter("items read");
     let header = read_items(file, |item| {
+        progress.inc(1);
         if let Item::Ages { name, ages } = item
             && name == wanted
         {
@@ -153,6 +159,7 @@ async fn export_ages(
         Ok(())
     })
     .await?;
+    drop(progress);
     if list.is_empty() {
         return Err(no_match(&header, &format!("age list {wanted:?}")));
     }

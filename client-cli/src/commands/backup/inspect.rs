@@ -11,6 +11,7 @@ use crate::data::backup::summary::print_header;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
 use crate::support::program::ProgramArgs;
+use crate::support::progress::{counter, custom_bar};
 
 /// Reads a backup in full and verifies its checksum. Does not need a running cluster.
 #[derive(Debug, clap::Args)]
@@ -47,7 +48,14 @@ impl Inspect {
                 "{file} is not an etcd snapshot. Omit --skip-hash-check"
             )));
         }
-        print_header(&read_verified(&self.file, |_| Ok(())).await?, output)
+        let progress = custom_bar(None, "{spinner} {bytes} verified");
+        let verify = |chunk: &[u8]| {
+            progress.inc(chunk.len() as u64);
+            Ok(())
+        };
+        let header = read_verified(&self.file, verify).await?;
+        drop(progress);
+        print_header(&header, output)
     }
 
     /// Only the server knows the limits of the store.
@@ -65,7 +73,9 @@ fn summarize_snapshot(path: &Path, output: &mut Output<'_>) -> Result<(), Failur
     let (mut keys, mut data_bytes) = (0, 0);
     let state = File::open(path).and_then(|file| {
         let mut reader = SnapshotReader::open(file, true)?;
+        let progress = counter("keys read");
         reader.read_keys(|pair| {
+            progress.inc(1);
             keys += 1;
             data_bytes += pair.key.len() + pair.value.len();
             Ok(())

@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use hearth_client::backup::{BackupVerifier, Header, InvalidBackup};
 use hearth_client::client::Client;
 use hearthdb_s3::Location;
-use indicatif::ProgressBar;
 
 use crate::data::backup::s3_object;
 use crate::data::backup::summary::{omitted_lines, print_header};
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
-use crate::support::output::{Format, Output, progress_style};
+use crate::support::output::{Format, Output};
 use crate::support::private_files;
+use crate::support::progress::custom_bar;
 use crate::support::text::format_size;
 use crate::sys::files::start_writeback;
 
@@ -146,7 +146,7 @@ impl Save {
         };
         let mut verifier = BackupVerifier::default();
         let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
-        let progress = ProgressBar::new(0).with_style(progress_style(style));
+        let progress = custom_bar(Some(0), style);
         loop {
             let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {

@@ -11,7 +11,6 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::error::Error;
 use hearthdb_workload::load::request::{KEY_PLACEHOLDER, PreparedRequester, Request};
 use hearthdb_workload::load::{LoadRunner, Pace, Plan, Samples, http1, send_per_key};
-use indicatif::ProgressBar;
 use tokio::signal::ctrl_c;
 use tokio::time::{MissedTickBehavior, interval_at};
 
@@ -19,7 +18,8 @@ use super::LoadArgs;
 use super::report::{IntervalStats, Measurements, Report, Settings};
 use super::workload::{RequestSpec, Workload};
 use crate::support::failure::Failure;
-use crate::support::output::{Output, progress_style};
+use crate::support::output::Output;
+use crate::support::progress::custom_bar;
 use crate::support::scratch::{delete_prefix, reachable_endpoints};
 
 /// Number of connections used to write the keys before a run and to remove them afterwards.
@@ -99,8 +99,7 @@ async fn prepare(
         let fill = create_requesters(client, endpoints, SETUP_CONNECTIONS, slice::from_ref(fill))?;
         let done = Arc::new(AtomicU32::new(0));
         let filling = send_per_key(fill, 0..data.keys, &done);
-        let bar = ProgressBar::new(data.keys.into())
-            .with_style(progress_style("{bar:30} {pos} of {len} keys written"));
+        let bar = custom_bar(Some(data.keys.into()), "{bar:30} {pos} of {len} keys written");
         let progress = async {
             loop {
                 bar.set_position(done.load(Ordering::Relaxed).into());
@@ -177,8 +176,7 @@ async fn collect_measurements(
     window: Range<Instant>,
     request_types: usize,
 ) -> Measurements {
-    let bar = ProgressBar::new((window.end - window.start).as_secs())
-        .with_style(progress_style("{bar:30} {msg}"));
+    let bar = custom_bar(Some((window.end - window.start).as_secs()), "{bar:30} {msg}");
     bar.set_message("warming up");
     let mut measurements = Measurements {
         samples: Samples::new(request_types),

@@ -14,7 +14,6 @@ use hearth_client::endpoint::Endpoint;
 use hearthdb_etcd_api::Status;
 use hearthdb_workload::check::record::History;
 use hearthdb_workload::check::{clients, lists};
-use indicatif::ProgressBar;
 use tokio::signal::unix::SignalKind;
 use tokio::time::sleep;
 
@@ -22,7 +21,8 @@ use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::credentials::log_in;
 use crate::support::failure::Failure;
-use crate::support::output::{Output, progress_style};
+use crate::support::output::Output;
+use crate::support::progress::custom_bar;
 use crate::support::scratch::{reachable_endpoints, unique_prefix};
 use crate::support::{duration, scratch};
 
@@ -224,7 +224,7 @@ fn interrupted() -> Failure {
 
 /// Displays a progress bar. Never completes.
 async fn show_progress(completed: &AtomicU32, started: Instant, until: Duration) {
-    let bar = ProgressBar::new(until.as_secs()).with_style(progress_style("{bar:30} {msg}"));
+    let bar = custom_bar(Some(until.as_secs()), "{bar:30} {msg}");
     loop {
         bar.set_position(started.elapsed().as_secs());
         bar.set_message(format!("{} operations", completed.load(Ordering::Relaxed)));

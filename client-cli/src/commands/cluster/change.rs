@@ -12,6 +12,7 @@ use hearth_client::membership::{
 use crate::support::confirm::{confirm, require_terminal};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::progress::with_spinner;
 
 /// Options for confirming a membership change.
 #[derive(Debug, Default, Args)]
@@ -38,7 +39,10 @@ pub(super) async fn apply_change(
     client: &Client,
     output: &mut Output<'_>,
 ) -> Result<Option<MembershipChangeResponse>, Failure> {
-    let send = |mode| client.change_membership(change, mode, confirm_args.force.as_deref());
+    let send = |mode| {
+        let response = client.change_membership(change, mode, confirm_args.force.as_deref());
+        with_spinner("waiting for the cluster", response)
+    };
     if confirm_args.yes {
         let response = send(ChangeMode::Apply).await?;
         if output.format == Format::Table {

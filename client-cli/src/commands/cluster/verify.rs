@@ -5,6 +5,7 @@ use hearth_client::verification::{FindingKind, MemberVerification};
 
 use crate::support::failure::Failure;
 use crate::support::output::{Format, GREEN, Output, PLAIN, RED};
+use crate::support::progress::with_spinner;
 
 /// Makes every member hash its data at the same log index, and compares the hashes.
 ///
@@ -22,7 +23,7 @@ impl Verify {
     /// Runs the verification and prints the result. Returns [`Failure::Reported`] if a member
     /// differs.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-        let verification = client.verify().await?;
+        let verification = with_spinner("comparing the members", client.verify()).await?;
         if output.format == Format::Json {
             output.json(&verification)?;
         } else {

@@ -16,6 +16,7 @@ use crate::data::moment::{Moment, find_clock_problem, first_keys};
 use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
+use crate::support::progress::{counter, output_counter};
 use crate::support::text::format_count;
 
 /// Maximum number of changed fields, and of reverted revisions, in a row.
@@ -95,7 +96,9 @@ async fn print_changes(
     let mut table = StreamingTable::new(["REVISION", "TIME", "EVENT", "KEY", "CHANGE"]);
     let tables = read_tables(client, output).await;
     let (mut rows, mut last_revision) = (Vec::new(), None);
+    let progress = output_counter("changes", output);
     while let Some((_, part)) = stream.next(client).await? {
+        progress.inc(part.changes.len() as u64);
         let is_first = last_revision.replace(part.revision) != Some(part.revision);
         if output.format == Format::Json {
             part.changes.iter().try_for_each(|change| output.json(&to_json(&part, change)))?;
@@ -226,9 +229,11 @@ async fn print_summary(
     output: &mut Output<'_>,
 ) -> Result<bool, Failure> {
     let mut counts = BTreeMap::<_, ChangeCount>::new();
+    let progress = counter("transactions read");
     loop {
         let page = client.kv_change_summary(&keys).await?;
         for more in page.items {
+            progress.inc(more.transactions);
             let Some(count) = counts.get_mut(&(more.minute.clone(), more.table.clone())) else {
                 counts.insert((more.minute.clone(), more.table.clone()), more);
                 continue;
@@ -242,6 +247,7 @@ async fn print_summary(
         let Some(next) = page.next else { break };
         (keys.after, keys.revision) = (Some(next), Some(page.revision));
     }
+    drop(progress);
     let row = |count: &ChangeCount| {
         [
             format_local_time(Some(&count.minute), "%F %R"),

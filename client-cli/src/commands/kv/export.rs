@@ -5,7 +5,6 @@ use std::time::SystemTime;
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
-use indicatif::ProgressBar;
 
 use super::format::format_key_count;
 use crate::data::export_format::{Begin, End, Entry, Line};
@@ -13,7 +12,7 @@ use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::progress::counter;
+use crate::support::progress::output_counter;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
 #[derive(Debug, clap::Args)]
@@ -50,7 +49,7 @@ impl Export {
         };
         options.revision = self.past.resolve(&options, client, output).await?;
         let mut paginator = client.kv_paginate(options.clone());
-        let progress = if output.is_terminal() { ProgressBar::hidden() } else { counter("keys") };
+        let progress = output_counter("keys", output);
         let (mut revision, mut keys, mut session_keys) = (None, 0, 0);
         while let Some(page) = paginator.next_page().await? {
             let now = SystemTime::now();

@@ -13,6 +13,7 @@ use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output, StreamingTable};
+use crate::support::progress::output_counter;
 use crate::support::text::{format_size, format_ttl};
 
 /// Default number of entries on a terminal.
@@ -165,11 +166,13 @@ impl List {
             table.hide_last();
         }
         let mut last = None;
+        let progress = output_counter("keys", output);
         while let Some(page) = paginator.next_page().await? {
             let mut entries = merge(page.items, page.prefixes, self.reverse);
             let has_more = page.next.is_some() || remaining < entries.len() as u64;
             entries.truncate(usize::try_from(remaining).unwrap_or(usize::MAX));
-            remaining -= entries.len() as u64;
+            let listed = entries.len() as u64;
+            remaining -= listed;
             if self.keys_only {
                 write_names(&entries, output)?;
             } else {
@@ -177,8 +180,10 @@ impl List {
             }
             last = entries.pop().or(last);
             if has_more && remaining > 0 {
+                progress.inc(listed);
                 continue;
             }
+            progress.finish_and_clear();
             note_revision(page.revision, page.count, output)?;
             if has_more {
                 let remedy = match last.as_ref().map(Entry::name) {

@@ -5,11 +5,13 @@ use hearth_client::client::Client;
 use hearthdb_model::terminal::shell_command;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 use hearthdb_store::{Id, List, Store, Table};
+use indicatif::ProgressBar;
 use serde_json::json;
 
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::progress::progress_bar;
 use crate::support::text::format_count;
 
 /// Maximum number of jobs that are changed concurrently.
@@ -113,9 +115,12 @@ impl Selection {
                     });
                     confirm(&format!("{verb} {} of {queue}?", Vec::from_iter(jobs).join(" and ")))?;
                 }
+                let bar = progress_bar(count, "jobs");
                 for (state, _) in counts {
-                    let result = self.apply_to_all(action, &store, state, &mut done).await;
+                    let result = self.apply_to_all(action, &store, state, &bar).await;
+                    done = bar.position();
                     result.inspect_err(|_| {
+                        bar.finish_and_clear();
                         output.note(&format!("{participle} at least {done} of {count}"))
                     })?;
                 }
@@ -146,7 +151,7 @@ impl Selection {
         action: Action,
         store: &Store,
         state: JobState,
-        done: &mut u64,
+        done: &ProgressBar,
     ) -> Result<(), Failure> {
         let keys = QueueKeys(&self.queue);
         // Not one snapshot, because a store that is short of space soon compacts it.
@@ -168,7 +173,7 @@ impl Selection {
             });
             let mut changes = changes.buffer_unordered(CONCURRENCY_MAX);
             while let Some(existed) = changes.next().await {
-                *done += u64::from(existed?);
+                done.inc(existed?.into());
             }
             let Some(after) = next else { return Ok(()) };
             names = self.list(store, state).after(after).limit(PAGE_IDS).names().await?;

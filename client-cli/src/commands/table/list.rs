@@ -14,6 +14,7 @@ use crate::data::tables::require_table;
 use crate::support::arguments::ConsistencyArgs;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::progress::counter;
 
 /// Lists the tables, or the rows of one in the order of their keys.
 #[derive(Debug, clap::Args)]
@@ -163,6 +164,7 @@ async fn read_rows(
     mut rows_max: u64,
 ) -> Result<FlatTable, Failure> {
     let mut flat = FlatTable::new(table)?;
+    let progress = counter("rows read");
     loop {
         query.limit = Some(u16::try_from(rows_max).unwrap_or(u16::MAX).min(PAGE_KEYS_MAX));
         let page = client.table_rows(&table.prefix, &query).await?;
@@ -174,6 +176,7 @@ async fn read_rows(
             };
             flat.push(item.key.as_bytes(), value)?;
         }
+        progress.inc(page.items.len() as u64);
         rows_max = rows_max.saturating_sub(page.items.len() as u64);
         if page.next.is_none() || rows_max == 0 {
             return Ok(flat);

@@ -27,6 +27,7 @@ use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::progress::with_spinner;
 use crate::support::text::format_count;
 
 mod file;
@@ -290,9 +291,9 @@ impl Revert {
 
 /// Writes a saved plan. No job may run on rows that it was not meant for, so those come in between.
 async fn apply(plan: &mut Plan, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
-    job_writes::cancel(plan, client).await?;
+    with_spinner("cancelling jobs", job_writes::cancel(plan, client)).await?;
     write::apply(plan, client, output).await?;
-    job_writes::restore(plan, client).await
+    with_spinner("restoring jobs", job_writes::restore(plan, client)).await
 }
 
 fn parse_revision(text: &str) -> Result<u64, &'static str> {
