@@ -4,7 +4,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
 use std::fmt;
 
-use hearthdb_api::columns::{ColumnInfo, VALUE_COLUMN};
+use hearthdb_api::columns::{ColumnInfo, ColumnType, Notation, VALUE_COLUMN};
 use hearthdb_api::tables::TableSummary;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -139,8 +139,16 @@ pub fn set_columns(
             );
             return Err(column_error(name, &remedy));
         }
+        let mut column = info.clone();
+        // The stored decimal shows the notation, unless an application has declared one.
+        if let Some(json) = stored.filter(|json| *json != "null")
+            && info.r#type == ColumnType::Decimal
+            && (info.notation.is_none() || !table.has_application)
+        {
+            column.notation = json.starts_with('"').then_some(Notation::DecimalString);
+        }
         let json =
-            convert_typed(info, stored, text).map_err(|reason| column_error(name, &reason))?;
+            convert_typed(&column, stored, text).map_err(|reason| column_error(name, &reason))?;
         let is_same =
             |other: &str| other == name || info.aliases.iter().any(|alias| alias == other);
         let position =

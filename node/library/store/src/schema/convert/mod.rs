@@ -144,16 +144,11 @@ pub(super) fn convert_typed(
         }
         _ => Source::Text(text),
     };
-    let mut column = column.clone();
-    // The stored value shows the notation.
-    if column.r#type == ColumnType::Decimal && holds_string {
-        column.notation = Some(Notation::DecimalString);
-    }
     // A person who types bytes means Base64, unless they have pasted a hash.
     let digits = text.trim_matches('"').trim_prefix("0x");
     let is_hexadecimal = digits.bytes().all(|byte| byte.is_ascii_hexdigit());
     let bytes = (!is_hexadecimal).then_some(BytesFormat::Base64);
-    let converted = convert(&column, source, &Spelling { bytes, ..Spelling::default() });
+    let converted = convert(column, source, &Spelling { bytes, ..Spelling::default() });
     converted.map(Cow::into_owned).map_err(|error| error.reason)
 }
 
@@ -183,6 +178,11 @@ impl Problem {
                 let reason = format!("must be {}, not {value}", describe_type(column));
                 return ConversionError { reason, ambiguity: None };
             }
+            Self::Ambiguous(ambiguity @ Ambiguity::TimeUnit) => {
+                let (expected, clause) = (describe_type(column), ambiguity.describe());
+                let reason = format!("must be {expected}, not {value}, which {clause}");
+                return ConversionError { reason, ambiguity: Some(ambiguity) };
+            }
             Self::Invalid(clause) => (clause, None),
             Self::Ambiguous(ambiguity) => (ambiguity.describe(), Some(ambiguity)),
         };
@@ -197,9 +197,7 @@ impl Ambiguity {
                 "may have a decimal comma or separators of thousands. Write it as in 1234.5"
             }
             Self::DateOrder => "may begin with the day or the month. Write it as in 2030-01-31",
-            Self::TimeUnit => {
-                "is a number in an unknown unit. Write a time as in 2030-01-31T14:00Z"
-            }
+            Self::TimeUnit => "has an unknown unit. Rewrite it",
             Self::Bytes => r"has bytes in an unknown notation. Write them as in \x00ff",
         }
     }
