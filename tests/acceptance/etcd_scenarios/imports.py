@@ -5,9 +5,7 @@ import http.server
 import json
 import os
 import random
-import signal
 import subprocess
-import sys
 import threading
 import urllib.parse
 
@@ -162,7 +160,7 @@ def from_postgres(sandbox, cluster, psql):
         ensure_equal(options, {"added": added, "present": 12 - added, "skipped": 0}, counts)
     ensure_equal("the ages from PostgreSQL", AGES, stored_ages(cluster, AGES))
     run(*psql, "INSERT INTO ages (name, age) VALUES ('Bob', 1), ('Eve', NULL)")
-    ensure_refused(cluster, "age", export("CSV"), "row 14: the name or the age is NULL")
+    ensure_refused(cluster, "age", export("CSV"), "line 16: the age is NULL")
     sandbox.passed("COPY … CSV")
 
 
@@ -251,9 +249,30 @@ def kill_leader(sandbox, cluster):
     sandbox.passed("a lost response and a leader kill add nothing twice")
 
 
+def small_idempotency_table(sandbox):
+    cluster = Cluster(sandbox, "hearth", nodes=range(1), flags=["--idempotency-keys-max=3000"])
+    rows = "".join(f'{{"id":{it}}}\n' for it in range(5000))
+    hearth(cluster, "table", "import", "rows", "--primary-key=id", stdin=rows)
+    hearth(cluster, "age", "import", stdin="".join(f"n{it % 100},1\n" for it in range(3100)))
+    ensure_equal("the ages", {"n7": [1] * 31}, stored_ages(cluster, ["n7"]))
+
+    def send_batch(key):
+        adds = [{"op": "add", "key": f"n{it}", "by": 1} for it in range(1000)]
+        response = request("POST", cluster.http[0], "/v1/batch", json={"operations": adds},
+                           headers={"Idempotency-Key": key})
+        return [it.get("code", it.get("replayed")) for it in response.json()["results"]]
+
+    ensure_equal("the first batch", [False] * 1000, send_batch("first"))
+    ensure_equal("the second batch", {False, "idempotency_full"}, set(send_batch("second")))
+    ensure_equal("the third batch", {"idempotency_full"}, set(send_batch("third")))
+    ensure_equal("a retry", [True] * 1000, send_batch("first"))
+    hearth(cluster, "kv", "put", "after", "1")
+    sandbox.passed("imports and batches leave room in the idempotency table")
+
+
 def main():
-    for number in signal.SIGHUP, signal.SIGINT, signal.SIGTERM:
-        signal.signal(number, lambda number, _: sys.exit(128 + number))
+    with Sandbox("import-idempotency", None) as sandbox:
+        small_idempotency_table(sandbox)
     with Sandbox("import", None) as sandbox:
         cluster = Cluster(sandbox, "hearth")
         finish_killed_import = kill_import(sandbox, cluster)

@@ -16,7 +16,7 @@ import threading
 import duckdb
 import requests
 
-from . import sql, sql_answers
+from . import sql, sql_answers, table_files
 from .patroni import POSTGRES
 from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, run, wait_until
 
@@ -334,6 +334,6 @@ def drops(shell):
 
 def check(sandbox, cluster):
     shell = Shell(sandbox, cluster)
-    for test in round_trip, reports, other_readers, lookups, corrections, application_rows, sql_answers.check, *sql.TESTS, snapshots, prompt, drops:
+    for test in round_trip, reports, other_readers, *table_files.TESTS, lookups, corrections, application_rows, sql_answers.check, *sql.TESTS, snapshots, prompt, drops:
         test(shell)
         sandbox.passed(test.__doc__)
