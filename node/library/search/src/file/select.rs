@@ -11,11 +11,12 @@ use std::ops::ControlFlow;
 
 use hearthdb_model::index::PartType;
 use rusqlite::Connection;
+use serde_json::Value;
 
 use super::ids::IdSet;
 use super::pager::Pager;
 use super::scope::{LOOKUP_STEPS, Scope};
-use super::{EVERY_ROW_POSITION, find_scope, read_revision, split_row_id, split_terms};
+use super::{EVERY_ROW_POSITION, find_scope, read_revision, row_id, split_row_id, split_terms};
 use crate::column::INVALID;
 use crate::condition::{Condition, TermRange, all_terms, terms_of_type};
 use crate::cursor::Sorting;
@@ -88,7 +89,7 @@ pub(crate) fn select(connection: &mut Connection, request: &Request) -> rusqlite
     let ranked_by = request.query.as_ref().filter(|_| request.sorting.is_ranked);
     match ranked_by {
         _ if request.limit == 0 || request.offset >= total => {}
-        Some(query) if total > 1 => pager.append_ranked(score(scope, query, &prefixes, &ids)?)?,
+        Some(query) if total > 1 => pager.append_ranked(score(scope, request, query, &ids)?)?,
         _ => pager.append_all(&ids)?,
     }
     Ok(Selected { names: pager.into_names(), total: total as u64, ..empty })
@@ -157,16 +158,21 @@ fn find_covered(
 /// Returns the score of each of `ids`: the sum of its BM25 for each alternative. Lower is better.
 fn score(
     scope: Scope<'_>,
+    request: &Request,
     query: &Query,
-    prefixes: &Prefixes,
     ids: &IdSet,
 ) -> rusqlite::Result<BTreeMap<u32, f64>> {
+    // BM25 is slow, so it skips the rows that a condition has removed. Without the `+`, FTS5 would run the
+    // whole search once for each row that is left.
     let mut statement = scope.connection.prepare(&format!(
-        "SELECT rowid, bm25(words, {FIRST_FIELD_WEIGHT}) FROM words WHERE words MATCH ?"
+        "SELECT rowid, bm25(words, {FIRST_FIELD_WEIGHT}) FROM words
+         WHERE words MATCH ?1 AND (?2 IS NULL OR +rowid IN (SELECT value FROM json_each(?2)))"
     ))?;
+    let row_ids = || Value::from_iter(ids.iter().map(|id| row_id(scope.id, id))).to_string();
+    let row_ids = (!request.conditions.is_empty()).then(row_ids);
     let mut scores = BTreeMap::new();
-    for expression in query.rank_expressions(prefixes) {
-        for row in statement.query_map([expression], |row| <(i64, f64)>::try_from(row))? {
+    for expression in query.rank_expressions(&request.definition.prefixes(scope.id)) {
+        for row in statement.query_map((expression, &row_ids), |row| <(i64, f64)>::try_from(row))? {
             let (row_id, score) = row?;
             let (_, id) = split_row_id(row_id);
             if ids.contains(id) {

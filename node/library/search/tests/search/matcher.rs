@@ -8,7 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 
 use crate::list_matcher::{check_lists, with_random_columns};
-use crate::{NOTES, Note, TEXT, USER_TEXT};
+use crate::{NOTES, Note, Status, TEXT, USER_TEXT};
 
 /// The spellings of each word. The first is what the others are equal to.
 const WORDS: [&[&str]; 8] = [
@@ -131,6 +131,9 @@ pub async fn check_searches(stores: &[Store], random: &mut StdRng) {
         assert_eq!(Vec::from_iter(pages.iter().map(contents)), found, "{text} for {user:?}");
         let on_last = find(&stores[stores.len() - 1]).limit(usize::MAX).await.unwrap();
         assert_eq!(Vec::from_iter(on_last.iter().map(contents)), found, "{text} for {user:?}");
+        let open = all.iter().filter(|hit| hit.value.status == Status::Open).map(|hit| hit.name);
+        let narrowed = find(&stores[0]).equal("status", Status::Open).limit(usize::MAX);
+        assert!(narrowed.await.unwrap().iter().map(|hit| hit.name).eq(open), "{text} for {user:?}");
         found.sort_by_key(|(name, ..)| *name);
         let expected = rows.iter().filter(|row| is_match(&row.value)).map(contents);
         assert_eq!(found, Vec::from_iter(expected), "{text} for {user:?}");
