@@ -65,9 +65,13 @@ impl Input {
         let report = std::mem::take(&mut input.report);
         // This erases the bar.
         drop(input);
-        let printed = report.print(output);
-        let parsed = parsed?;
-        printed.map(|()| parsed)
+        match (report.print(output), parsed) {
+            (Err(refused), Err(fatal)) => {
+                output.note(&refused);
+                Err(fatal)
+            }
+            (printed, parsed) => printed.and(parsed),
+        }
     }
 
     /// Returns the text that has been read, but not parsed.

@@ -89,10 +89,15 @@ fn read_value(
             };
         // A number that ends after its point is a syntax error, even at the end of the window.
         let mut lines = rest.split('\n').skip(error.line().saturating_sub(1));
-        let is_cut =
-            lines.next().is_none_or(|it| error.column() >= it.len()) && lines.next().is_none();
+        let line = lines.next().unwrap_or_default();
+        let is_cut = error.column() >= line.len() && lines.next().is_none();
+        let unparsed = line.get(error.column().saturating_sub(1)..).unwrap_or_default();
+        let is_not_finite = ["NaN", "Infinity"].iter().any(|word| unparsed.starts_with(word));
         match (is_cut, input.is_at_end()) {
             (true, false) => input.extend()?,
+            _ if is_not_finite => {
+                return Ok(Err("JSON has no NaN or Infinity. Write null, or a string".to_owned()));
+            }
             _ if error.is_eof() => {
                 return Ok(Err("the JSON is truncated. Export it again".to_owned()));
             }

@@ -5,7 +5,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use crate::support::output::Output;
-use crate::support::text::format_count;
 
 const SHOWN_ERRORS_MAX: u64 = 20;
 
@@ -30,13 +29,14 @@ impl fmt::Display for Place {
 /// Collects messages while a bar is drawn.
 #[derive(Debug, Default)]
 pub(crate) struct Report {
-    lines: Vec<String>,
+    notes: Vec<String>,
+    first_errors: Vec<String>,
     errors: u64,
 }
 
 impl Report {
     pub(crate) fn note(&mut self, text: String) {
-        self.lines.push(text);
+        self.notes.push(text);
     }
 
     /// Records the outcome of one row.
@@ -44,18 +44,20 @@ impl Report {
         let Err(reason) = outcome else { return };
         self.errors += 1;
         if self.errors <= SHOWN_ERRORS_MAX {
-            self.lines.push(format!("{place}: {reason}"));
+            self.first_errors.push(format!("{place}: {reason}"));
         }
     }
 
-    /// Prints the messages. Fails with the number of errors, if there were any.
+    /// Prints the messages. Fails with the only error, or with their number.
     pub(crate) fn print(self, output: &mut Output<'_>) -> Result<(), String> {
-        self.lines.iter().for_each(|line| output.note(line));
-        let rows = format_count(self.errors, "row");
-        match self.errors {
-            0 => Ok(()),
-            1..=SHOWN_ERRORS_MAX => Err(format!("{rows} refused")),
-            _ => Err(format!("{rows} refused, of which the first {SHOWN_ERRORS_MAX} are shown")),
-        }
+        self.notes.iter().for_each(|note| output.note(note));
+        let shown = match &self.first_errors[..] {
+            [] => return Ok(()),
+            [only] => return Err(only.clone()),
+            _ if self.errors <= SHOWN_ERRORS_MAX => String::new(),
+            _ => format!(", of which the first {SHOWN_ERRORS_MAX} are shown"),
+        };
+        self.first_errors.iter().for_each(|error| output.note(error));
+        Err(format!("{} rows were refused{shown}", self.errors))
     }
 }

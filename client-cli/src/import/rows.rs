@@ -11,6 +11,7 @@ use super::input::Input;
 use super::json;
 use super::report::Place;
 use crate::support::import::quote;
+use crate::support::text::format_count;
 
 /// Maximum number of records that are searched for the header.
 const HEADER_RECORDS_MAX: usize = 100;
@@ -111,8 +112,8 @@ fn to_row<'a>(
     let is_empty = |cell: &Cell<'_>| cell.text.trim().is_empty();
     if cells.len() < columns || !cells.iter().skip(names.len()).all(is_empty) {
         return Err(format!(
-            "the row has {} cells instead of {columns}. Check its separators and quotes",
-            cells.len()
+            "the row has {} instead of {columns}. Check its separators and quotes",
+            format_count(cells.len() as u64, "cell")
         ));
     }
     if columns > 1 && cells.iter().zip(names).all(|(cell, name)| cell.text == **name) {

@@ -12,7 +12,7 @@ CREATE TABLE "Order" (id bigserial PRIMARY KEY, zip text, quantity int, price nu
   details jsonb);
 INSERT INTO "Order" VALUES
   (1, '007', 3, 1234567890123456789.10, true, '2027-01-02', '2027-01-02 10:00:00.25Z',
-    '6f1c2a9e-0000-4000-8000-00000000000a', 'd41d8cd9', 0.1::float8 + 0.2, '{"a": [1.10, "é"]}'),
+    '6f1c2a9e-0000-4000-8000-00000000000a', 'd41d8cd9', 0.1::float8 + 0.2, '{"a": [1.1, "é"]}'),
   (2, '', NULL, NULL, false, NULL, NULL, NULL, '\x00ff5c', NULL, NULL),
   (3, E'a,"b"\\;\né', -1, 19.90, NULL, '2027-12-31', '2027-12-31 23:30Z', NULL, NULL, 3, '[]');
 """

@@ -48,6 +48,10 @@ fn detect_format(input: &mut Input) -> Result<Format, String> {
     };
     let first_row = csv::preview(input).next().map_or("", |(record, _)| record);
     let (mut valid, mut plausible) = (Vec::new(), None);
+    if Dialect::candidates(first_row).next().is_none() {
+        // Its quotes are malformed, which reading it reports.
+        plausible = Some(Dialect { separator: ',', is_padded: false });
+    }
     for (dialect, cells) in Dialect::candidates(first_row) {
         let [_, age, extra @ ..] = &cells[..] else { continue };
         plausible.get_or_insert(dialect);

@@ -47,7 +47,9 @@ pub(super) async fn check_with_application(
         }
     }
     drop(bar);
-    report.print(output).map_err(|count| Failure::Failed(format!("nothing was imported: {count}")))
+    report
+        .print(output)
+        .map_err(|reason| Failure::Failed(format!("nothing was imported: {reason}")))
 }
 
 /// Takes the rows of one request.
@@ -109,9 +111,9 @@ pub(super) async fn check_dropped_columns(
         }
     }
     drop(bar);
-    report.print(output).map_err(|count| {
+    report.print(output).map_err(|reason| {
         Failure::Failed(format!(
-            "nothing was imported: {count}. An import replaces whole rows. Add the columns, use \
+            "nothing was imported: {reason}. An import replaces whole rows. Add the columns, use \
              `hearth table set`, or pass --drop-columns"
         ))
     })

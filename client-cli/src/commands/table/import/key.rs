@@ -28,7 +28,10 @@ impl KeyEncoder {
             let (stated, settled) = (&column.r#type.info, settled.get(position));
             let r#type = settled.map_or(to_key_type(stated), |part| part.r#type);
             let column_type = match (stated.r#type, settled) {
-                (ColumnType::Unknown, Some(part)) => part.column_type,
+                (ColumnType::Unknown, Some(part)) if part.column_type != ColumnType::Unknown => {
+                    part.column_type
+                }
+                (ColumnType::Unknown, _) => r#type.column_type(),
                 (stated, _) => stated,
             };
             parts.push(KeyColumn { name: column.name.clone(), r#type, column_type });

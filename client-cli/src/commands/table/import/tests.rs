@@ -94,7 +94,7 @@ fn a_file_that_could_be_misread_is_refused_with_its_cause() {
         ("id,is_paid\n1,NA\n", "pass --null 'NA'"),
         ("id\tzip\n1\ta\\nb\n", "text format of COPY"),
         ("id,zip\n1,a,b\n", "3 cells instead of 2"),
-        ("id,zip\n1\n", "1 cells instead of 2"),
+        ("id,zip\n1\n", "1 cell instead of 2"),
         ("id,zip\n1,\"a\n2,b\n", "line 2: the quotes are malformed"),
         ("id,zip\n1,a\nid,zip\n", "line 3: the row repeats the header"),
         ("id,,zip\n1,x,a\n", "column 2 has the value \"x\", but no name"),
@@ -105,6 +105,7 @@ fn a_file_that_could_be_misread_is_refused_with_its_cause() {
         (r#"[{"id":1},{"id":1}]"#, "element 2: the key \"1\" appears more than once"),
         (r#"[{"id":1},{"id":2}"#, "the array has no `]`"),
         (r#"[{"id":1},{"id":2"#, "element 2, on line 1: the JSON is truncated"),
+        (r#"{"id":1,"unit_price": -Infinity}"#, "JSON has no NaN"),
         (r#"{"id":{"0":1}}"#, "orient=\"records\""),
         (r#"{"id":1,"other":["\ud83d"]}"#, "surrogate"),
     ] {
@@ -118,7 +119,7 @@ fn a_file_that_could_be_misread_is_refused_with_its_cause() {
 fn the_first_errors_are_shown_and_all_are_counted() {
     let error = import(TYPES, "", &format!("id\n{}", "x\n".repeat(57))).unwrap_err();
     assert_eq!(error.matches("hearth: line").count(), 20, "{error}");
-    assert!(error.ends_with("57 rows refused, of which the first 20 are shown"), "{error}");
+    assert!(error.ends_with("57 rows were refused, of which the first 20 are shown"), "{error}");
 }
 
 #[test]

@@ -11,6 +11,9 @@ use crate::schema::cell::{is_number, term};
 /// Above this magnitude, a float cannot tell an integer from its neighbour.
 const FLOAT_INTEGER_MAX: u128 = (1 << f64::MANTISSA_DIGITS) - 1;
 
+/// The largest exponent of an exact number. It bounds the zeros that are written out.
+const EXPONENT_MAX: usize = 1000;
+
 /// The character between the integer and the fraction of a number.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DecimalMark {
@@ -36,11 +39,11 @@ pub(super) fn to_integer(
     }
     let number = read(source, mark, r#type)?;
     // A spreadsheet writes 123456789012 as 1.23457E+11.
-    if number.contains(['e', 'E']) {
+    let Some((number, false)) = without_exponent(number) else {
         return Err(Problem::Invalid(
             "has an exponent, and so may be rounded. Write all its digits",
         ));
-    }
+    };
     let (integer, fraction) = number.split_once('.').unwrap_or((&number, ""));
     let magnitude = integer.trim_prefix('-').parse::<u128>();
     let is_negative = integer.starts_with('-') && magnitude != Ok(0);
@@ -77,16 +80,34 @@ pub(super) fn to_decimal(
         return Ok(json.to_owned());
     }
     let number = read(source, mark, ColumnType::Decimal)?;
-    let exact = term(Cast::Number, &number).ok_or(Problem::WrongType)?;
+    let (number, _) = without_exponent(number)
+        .ok_or(Problem::Invalid("has an exponent beyond 1000. Correct it"))?;
     // Most readers of JSON take a number through a float.
     let survives_float = || {
         let rounded = number.parse::<f64>().map(|float| term(Cast::Number, &format!("{float:e}")));
-        rounded == Ok(Some(exact))
+        rounded == Ok(term(Cast::Number, &number))
     };
     let is_string = notation == Some(Notation::DecimalString)
         || matches!(source, Source::Json(json) if json.starts_with('"'))
         || !survives_float();
     Ok(if is_string { to_string(&number) } else { number })
+}
+
+/// Moves the point of a JSON number by its exponent, and returns whether that has appended zeros.
+fn without_exponent(number: String) -> Option<(String, bool)> {
+    let Some((mantissa, exponent)) = number.split_once(['e', 'E']) else {
+        return Some((number, false));
+    };
+    let exponent = exponent.parse::<isize>().ok().filter(|it| it.unsigned_abs() <= EXPONENT_MAX)?;
+    let unsigned = mantissa.trim_prefix('-');
+    let sign = &mantissa[..mantissa.len() - unsigned.len()];
+    let (integer, fraction) = unsigned.split_once('.').unwrap_or((unsigned, ""));
+    let leading = (-exponent).max(0).unsigned_abs();
+    let trailing = exponent.max(0).unsigned_abs().saturating_sub(fraction.len());
+    let digits = [&"0".repeat(leading), integer, fraction, &"0".repeat(trailing)].concat();
+    let (integer, fraction) =
+        digits.split_at((leading + integer.len()).checked_add_signed(exponent)?);
+    Some((read_with_mark(&format!("{sign}{integer}.{fraction}"), '.')?, trailing > 0))
 }
 
 /// Returns the string that PostgreSQL writes for a number that JSON lacks.

@@ -31,7 +31,12 @@ fn with_mark(decimal_mark: DecimalMark) -> Spelling {
 #[test]
 fn an_integer_is_exact_or_refused() {
     let (integer, plain) = (ColumnType::Integer.into(), Spelling::default());
-    assert_converts(&integer, plain, &["3", " 3 ", "+3", "003", "3.0", "3.", "3.0000"], "3");
+    assert_converts(
+        &integer,
+        plain,
+        &["3", " 3 ", "+3", "003", "3.0", "3.", "3.0000", "0.3E+01"],
+        "3",
+    );
     assert_converts(&integer, plain, &["-1234567", "\u{2212}1 234 567", "-1,234,567"], "-1234567");
     assert_converts(&integer, plain, &["0", "-0", "-0.0"], "0");
     assert_converts(&integer, with_mark(DecimalMark::Comma), &["1.000", "1000,0"], "1000");
@@ -59,6 +64,8 @@ fn a_decimal_keeps_its_digits() {
     let (plain, unknown) = (Spelling::default(), with_mark(DecimalMark::Unknown));
     assert_converts(&decimal, plain, &["1234.50", "1,234.50", "1'234.50"], r#""1234.50""#);
     assert_converts(&decimal, unknown, &["1234,50", "1.234,50", "1234.50"], r#""1234.50""#);
+    assert_converts(&decimal, plain, &["-0.00150", "-1.50e-3"], r#""-0.00150""#);
+    assert_converts(&decimal, plain, &["1200", "1.2E+03"], r#""1200""#);
     assert_converts(&decimal, plain, &["1.234"], r#""1.234""#);
     assert_converts(&decimal, plain, &["-inf", "-Infinity"], r#""-Infinity""#);
     for (text, spelling) in
