@@ -6,7 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -17,6 +17,7 @@ use hearth_client::endpoint::Endpoint;
 use hearth_client::options::{Options, Token};
 use hearth_client::unstable::RequestKind;
 use hearthdb_api::headers::HEARTH_TOKEN_FILE;
+use hearthdb_api::text::file::read_text;
 use hearthdb_model::terminal::escape_line;
 
 /// The name of the file in the node's data directory.
@@ -63,9 +64,7 @@ fn read_if_locked(path: &Path) -> io::Result<Token> {
     match file.try_lock() {
         Ok(()) => Err(io::Error::other("no node on this machine uses it")),
         Err(TryLockError::Error(error)) => Err(error),
-        Err(TryLockError::WouldBlock) => {
-            Ok(Token::new(&io::read_to_string(file.take(FILE_BYTES_MAX))?))
-        }
+        Err(TryLockError::WouldBlock) => Ok(Token::new(&read_text(file, FILE_BYTES_MAX)?)),
     }
 }
 
@@ -86,7 +85,7 @@ mod tests {
     async fn uses_only_the_file_of_a_running_node() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE_NAME);
-        std::fs::write(&path, "s3cret\n").unwrap();
+        std::fs::write(&path, "\u{feff}s3cret\r\n").unwrap();
         assert!(find_at(&path).await.unwrap_err().contains("no node on this machine uses it"));
 
         let node = File::open(&path).unwrap();

@@ -6,12 +6,13 @@
 //! The node keeps the file locked, which shows the CLI that the port is this node's.
 
 use std::fs::{DirBuilder, File};
-use std::io::{self, Read};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use hearthdb_api::text::file::read_text;
 use hearthdb_raft::{OpenError, StoreOptions};
 use hearthdb_server::security::Security;
 use hearthdb_server::security::tokens::{Token, TokenList};
@@ -53,9 +54,13 @@ fn read_or_create(dir: &Path) -> io::Result<(Token, File)> {
     options.read(true).write(true).create(true).truncate(false).mode(0o600);
     let file = options.open(dir.join(ADMIN_TOKEN_FILE))?;
     file.lock_shared()?;
-    let mut bytes = Vec::new();
-    (&file).take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    if let Some(token) = Token::parse(String::from_utf8_lossy(&bytes).trim()) {
+    let text = match read_text(&file, FILE_BYTES_MAX) {
+        Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::FileTooLarge) => {
+            String::new()
+        }
+        result => result?,
+    };
+    if let Some(token) = Token::parse(text.trim()) {
         return Ok((token, file));
     }
     let token = Token::generate();
@@ -130,6 +135,16 @@ mod tests {
             assert_eq!(listed.unwrap().status, 200);
             node.shutdown().await.unwrap();
         }
+    }
+
+    #[test]
+    fn keeps_a_token_that_an_editor_has_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(ADMIN_TOKEN_FILE);
+        fs::write(&path, b"\xff").unwrap();
+        let (token, _) = read_or_create(dir.path()).unwrap();
+        fs::write(&path, format!("\u{feff}{}\r\n", token.reveal())).unwrap();
+        assert_eq!(read_or_create(dir.path()).unwrap().0.reveal(), token.reveal());
     }
 
     #[tokio::test]
