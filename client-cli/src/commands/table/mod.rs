@@ -30,7 +30,7 @@ pub enum Table {
     Delete(edit::Delete),
     /// Remove a table with its rows and indexes
     Drop(drop::DropTable),
-    /// Write rows from JSON lines, such as those of PostgreSQL's row_to_json
+    /// Write rows from CSV, a JSON array or JSON lines
     Import(import::Import),
     /// Print all rows as CSV or JSON lines, for PostgreSQL, DuckDB or SQLite
     Export(export::Export),
