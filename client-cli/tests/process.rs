@@ -117,6 +117,28 @@ async fn reads_and_validates_environment_variables() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_printed_command_names_the_same_cluster_but_no_secret() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = MockServer::start(vec![rejection(409, "history_held"); 10]).await;
+    let endpoint = server.endpoint.to_string();
+    let endpoints = format!("--endpoints {endpoint}");
+    let added =
+        run(hearth(&format!("context add a {endpoints}")).env("XDG_CONFIG_HOME", dir.path()));
+    assert_eq!(added.0, 0, "{added:?}");
+    for (flags, variable, expected) in [
+        (format!("{endpoints} --token s3cret"), "", endpoints.clone()),
+        (format!("{endpoints} --user u:s3cret"), "", format!("{endpoints} --user u")),
+        ("--no-discovery".to_owned(), &endpoint, format!("{endpoints} --no-discovery")),
+        ("--context a".to_owned(), "127.0.0.1:1", "--context a".to_owned()),
+    ] {
+        let (_, _, stderr) = run(hearth(&format!("kv compact 5 --yes --override-hold {flags}"))
+            .env("XDG_CONFIG_HOME", dir.path())
+            .env("HEARTH_ENDPOINTS", variable));
+        assert!(stderr.contains(&format!("`hearth kv hold --release {expected}`")), "{stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn flags_override_environment_which_overrides_context() {
     let dir = tempfile::tempdir().unwrap();
     let server = MockServer::start(vec![json("1"); 20]).await;

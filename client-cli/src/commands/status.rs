@@ -12,6 +12,7 @@ use hearthdb_model::terminal::{escape_line, quote_path};
 
 use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output, RED, YELLOW};
 use crate::support::text::{format_size, format_time_ms};
 use crate::support::warning::Warning;
@@ -205,7 +206,8 @@ fn print_damaged_histories(members: &[Member], output: &mut Output<'_>) -> Resul
         Some(member) => format!("start {}, which may have these changes", member.name),
         None => format!(
             "no member is intact. Undo or export what you need, then discard the history before \
-             revision {lowest}: hearth kv compact {lowest}"
+             revision {lowest}: {}",
+            next_command("hearth kv compact", &[&lowest.to_string()], "")
         ),
     };
     output.line(&escape_line(&remedy))

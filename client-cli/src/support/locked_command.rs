@@ -16,12 +16,12 @@ use hearth_client::locks::{AcquiredLock, LockRequest};
 use hearth_client::sessions::{NewSession, Session, default_grace_period};
 use hearth_client::unstable::backoff_delay;
 use hearth_client::watch::ElectionUpdate;
-use hearthdb_model::terminal::shell_quote;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::duration;
 use super::failure::{EXIT_LOCK_UNAVAILABLE, Failure};
+use super::next_command::next_command;
 use super::output::Output;
 use super::supervisor::{Deadlines, Job, Report, Request, Supervisor};
 use crate::sys::process::monotonic_time;
@@ -303,8 +303,8 @@ impl<'a> LockedCommand<'a> {
             options.print_progress(
                 output,
                 &format!(
-                    "waiting for {name}; `hearth lock {}` shows who holds it",
-                    shell_quote(name)
+                    "waiting for {name}; `{}` shows who holds it",
+                    next_command("hearth lock", &[name], "")
                 ),
             );
             pending().await

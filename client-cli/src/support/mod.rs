@@ -10,6 +10,7 @@ pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod import;
 pub(crate) mod locked_command;
+pub(crate) mod next_command;
 pub mod output;
 pub(crate) mod paged_delete;
 pub(crate) mod private_files;

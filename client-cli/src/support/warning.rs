@@ -2,9 +2,9 @@
 //! never change an exit code, because rolling restarts wait on those.
 
 use hearth_client::cluster::{ClusterStatus, Member, QueueStatus};
-use hearthdb_model::terminal::shell_command;
 
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::{Output, YELLOW};
 
 /// A line such as `QUEUE mail IS PAUSED: none of its jobs starts`.
@@ -36,14 +36,15 @@ impl Warning {
     fn all_paused(queues: &[QueueStatus]) -> Self {
         let names = Vec::from_iter(queues.iter().map(|queue| queue.name.as_str())).join(", ");
         let jobs = if queues.is_empty() { "job".to_owned() } else { format!("job of {names}") };
+        let command = next_command("hearth queue resume", &[], "--all");
         Self {
             heading: "ALL QUEUES ARE PAUSED".to_owned(),
-            text: format!("no {jobs} starts. To resume them, run `hearth queue resume --all`"),
+            text: format!("no {jobs} starts. To resume them, run `{command}`"),
         }
     }
 
     fn paused(queue: &QueueStatus) -> Self {
-        let command = shell_command("hearth queue resume", &[&queue.name], "");
+        let command = next_command("hearth queue resume", &[&queue.name], "");
         Self {
             heading: format!("QUEUE {} IS PAUSED", queue.name),
             text: format!("none of its jobs starts. To resume it, run `{command}`"),

@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::change::{ConfirmArgs, apply_and_report};
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output};
 
 /// The risk that `--commit` accepts implicitly.
@@ -165,9 +166,9 @@ fn print_status(
     }
     match reason {
         Some(reason) => output.line(reason),
-        None => output.line(
-            "enable it with `hearth cluster upgrade --commit`. Downgrading to the previous \
-             release is then no longer possible",
-        ),
+        None => output.line(&format!(
+            "enable it with `{}`. Downgrading to the previous release is then no longer possible",
+            next_command("hearth cluster upgrade", &[], "--commit")
+        )),
     }
 }

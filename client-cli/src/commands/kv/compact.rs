@@ -4,10 +4,8 @@ use hearth_client::client::Client;
 use hearth_client::error::{Code, Error};
 
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
-
-const HELD_ADVICE: &str =
-    "nothing was discarded. End the hold with `hearth kv hold --release`, or pass --override-hold";
 
 /// Discards the history before a revision on every node. Current values are not affected.
 #[derive(Debug, clap::Args)]
@@ -33,13 +31,17 @@ pub struct Compact {
 impl Compact {
     /// Compacts the history and prints the oldest readable revision.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+        let release = next_command("hearth kv hold", &[], "--release");
+        let held_advice = format!(
+            "nothing was discarded. End the hold with `{release}`, or pass --override-hold"
+        );
         // A node of release 0.7.0 leaves this check to the CLI.
         if !self.override_hold
             && let Some(history) = client.cluster().await?.history
             && history.hold_ms.is_some()
             && self.revision > history.oldest_revision
         {
-            return Err(Failure::Failed(format!("the history is held, so {HELD_ADVICE}")));
+            return Err(Failure::Failed(format!("the history is held, so {held_advice}")));
         }
         let result = if self.override_hold {
             client.compact_overriding_hold(self.revision).await
@@ -48,7 +50,7 @@ impl Compact {
         };
         let response = result.map_err(|error| match error {
             Error::Api(mut problem) if problem.has_code(Code::HistoryHeld) => {
-                HELD_ADVICE.clone_into(&mut problem.detail);
+                problem.detail = held_advice;
                 Error::Api(problem)
             }
             error => error,

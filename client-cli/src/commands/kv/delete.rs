@@ -7,7 +7,6 @@ use hearth_client::kv;
 use hearth_client::kv::Condition;
 use hearth_client::list::ListOptions;
 use hearthdb_model::limits::TRANSACTION_DELETED_KEYS_MAX;
-use hearthdb_model::terminal::shell_command;
 use serde::Serialize;
 
 use super::format::format_key_count;
@@ -15,6 +14,7 @@ use super::revert::plan::find_scope_problem;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::paged_delete::{Deletion, delete_in_pages};
 
@@ -121,7 +121,7 @@ impl Delete {
         if is_undoable && keys > 0 && find_scope_problem(prefix).is_none() {
             output.flush()?;
             let period = format!("--to {} --until {revision}", first_revision.saturating_sub(1));
-            let command = shell_command("hearth kv revert", &[prefix], &period);
+            let command = next_command("hearth kv revert", &[prefix], &period);
             output.note(&format!("to undo this delete: {command}"));
         }
         Ok(())

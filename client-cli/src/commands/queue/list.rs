@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use hearth_client::client::Client;
 use hearth_client::cluster::{ClusterStatus, QueueStatus};
-use hearthdb_model::terminal::{escape_line, shell_command};
+use hearthdb_model::terminal::escape_line;
 
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_ttl;
 use crate::support::warning::Warning;
@@ -51,7 +52,8 @@ pub(crate) fn print_table(cluster: &ClusterStatus, output: &mut Output<'_>) -> R
         if let Some(reason) = interrupted_reason {
             output.line(&escape_line(&format!(
                 "the interrupted jobs of {name} wait for {reason}. One of them may have crashed its \
-                 node. To run them even if that costs the quorum: {}", shell_command("hearth queue retry", &[name], "--all --state interrupted")
+                 node. To run them even if that costs the quorum: {}",
+                next_command("hearth queue retry", &[name], "--all --state interrupted")
             )))?;
         }
     }

@@ -2,13 +2,13 @@
 
 use hearth_client::client::Client;
 use hearthdb_model::keys::QUEUES_PAUSED_KEY;
-use hearthdb_model::terminal::shell_command;
 use hearthdb_store::queue::layout::QueueKeys;
 use hearthdb_store::{Key, Table};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
 
 /// One queue, or all.
@@ -53,7 +53,8 @@ impl Queues {
             if has_key(client, QUEUES_PAUSED_KEY).await? {
                 return Err(Failure::Failed(format!(
                     "queue {queue} stays paused, because all queues are. Pause the others by name, \
-                     and run `hearth queue resume --all`"
+                     and run `{}`",
+                    next_command("hearth queue resume", &[], "--all")
                 )));
             }
         } else {
@@ -63,7 +64,7 @@ impl Queues {
                     output.note(&format!(
                         "{} stays paused. Run `{}`",
                         queue.name,
-                        shell_command("hearth queue resume", &[&queue.name], "")
+                        next_command("hearth queue resume", &[&queue.name], "")
                     ));
                 }
             }

@@ -2,7 +2,6 @@
 
 use futures_util::{StreamExt, TryStreamExt, future, stream};
 use hearth_client::client::Client;
-use hearthdb_model::terminal::shell_command;
 use hearthdb_store::queue::layout::{JobLocation, JobState, QueueKeys};
 use hearthdb_store::{Id, List, Store, Table};
 use indicatif::ProgressBar;
@@ -10,6 +9,7 @@ use serde_json::json;
 
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::progress::progress_bar;
 use crate::support::text::format_count;
@@ -95,7 +95,7 @@ impl Selection {
             if done == 0 {
                 return Err(Failure::Failed(format!(
                     "queue {queue} has no {state} job {id}. See `{}`, and pass its --state",
-                    shell_command("hearth queue jobs", &[queue], "")
+                    next_command("hearth queue jobs", &[queue], "")
                 )));
             }
         } else {

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::data::tables::require_table;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::paged_delete::delete_in_pages;
 use crate::support::text::format_count;
@@ -57,10 +58,9 @@ impl DropTable {
         }
         let deletion = delete_in_pages(client, prefix, output).await;
         if deletion.is_err() && !table.is_declared {
-            let flag = shell_flag("--prefix", prefix);
-            output.note(&format!(
-                "{name} is no longer listed, so run `hearth kv delete {flag} --paged` instead"
-            ));
+            let flags = shell_flag("--prefix", prefix) + " --paged";
+            let command = next_command("hearth kv delete", &[], &flags);
+            output.note(&format!("{name} is no longer listed, so run `{command}` instead"));
         }
         let rows = deletion?.keys;
         // The entry goes last, so that the command can be repeated.

@@ -7,7 +7,7 @@ use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::kv::{Condition, Consistency, DeleteOptions, PutOptions};
 use hearth_client::list::ListOptions;
 use hearth_client::tables::{RowDraft, TableSummary};
-use hearthdb_model::terminal::{escape_line, shell_command, shell_quote};
+use hearthdb_model::terminal::{escape_line, shell_quote};
 use hearthdb_store::schema::{Fields, encode_plain_name};
 use serde_json::json;
 
@@ -16,6 +16,7 @@ use crate::data::tables::{plain_key, require_table};
 use crate::support::arguments::FenceArgs;
 use crate::support::failure::Failure;
 use crate::support::import::{quote, without_idempotency_key};
+use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output};
 
 /// Maximum number of characters of a value in a difference.
@@ -144,7 +145,7 @@ impl Delete {
         output.flush()?;
         output.note(&format!(
             "to undo this: {}",
-            shell_command("hearth kv revert", &[&table.prefix], &format!("--revision {revision}"))
+            next_command("hearth kv revert", &[&table.prefix], &format!("--revision {revision}"))
         ));
         Ok(())
     }

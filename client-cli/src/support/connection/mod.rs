@@ -116,6 +116,9 @@ pub struct ConnectionArgs {
     /// Whether `--endpoints` or `--context` was passed.
     #[arg(skip)]
     pub(crate) cluster_from_flag: bool,
+    /// The quoted flags that select the same cluster in a printed command.
+    #[arg(skip)]
+    pub(crate) flags: Vec<String>,
     /// The environment to check before connecting.
     #[arg(skip)]
     pub(crate) variables: Variables,

@@ -208,7 +208,7 @@ async fn random_reverts_never_change_the_sum_of_the_accounts() {
 fn interrupt(cluster: &Cluster, arguments: &str) -> String {
     let stopped = hearth(cluster, &format!("kv revert {arguments} --yes --fence gone/1"));
     let (_, rest) = stopped.stderr.split_once("--resume ").unwrap();
-    rest.lines().next().unwrap().to_owned()
+    rest.split_whitespace().next().unwrap().to_owned()
 }
 
 #[tokio::test]

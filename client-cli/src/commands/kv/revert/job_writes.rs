@@ -12,6 +12,7 @@ use super::jobs::{Job, Location, Removal, Verdict};
 use super::plan::Plan;
 use crate::support::failure::Failure;
 use crate::support::import::without_idempotency_key;
+use crate::support::next_command::next_command;
 
 /// Number of jobs that are changed concurrently, after one sync of the file.
 const CONCURRENCY: usize = 16;
@@ -51,8 +52,8 @@ pub(super) async fn cancel(plan: &mut Plan, client: &Client) -> Result<(), Failu
         }
     }
     Err(Failure::Failed(format!(
-        "the jobs have moved {ROUNDS_MAX} times before they could be cancelled. Run `hearth queue \
-         pause --all` first"
+        "the jobs have moved {ROUNDS_MAX} times before they could be cancelled. Run `{}` first",
+        next_command("hearth queue pause", &[], "--all")
     )))
 }
 

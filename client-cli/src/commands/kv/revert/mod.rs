@@ -26,6 +26,7 @@ use crate::data::moment::{Moment, find_clock_problem};
 use crate::support::arguments::FenceArgs;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::progress::with_spinner;
 use crate::support::text::format_count;
@@ -160,9 +161,8 @@ impl Revert {
             let file = quote_path(&plan.file.path);
             output.note(&format!("both versions are saved in {file}"));
             apply(&mut plan, client, output).await.inspect_err(|_| {
-                output.note(&format!(
-                    "the revert is incomplete. To finish it: hearth kv revert --resume {file}"
-                ));
+                let command = next_command("hearth kv revert", &[], &format!("--resume {file}"));
+                output.note(&format!("the revert is incomplete. To finish it: {command}"));
             })?;
         }
         plan.end(Record::Finished)?;
@@ -310,7 +310,7 @@ fn require_recent(path: &Path) -> Result<(), Failure> {
     }
     Err(Failure::Usage(format!(
         "no key was changed: the same command was left unfinished more than an hour ago. To start \
-         a new revert, pass --save FILE. To finish the old one: hearth kv revert --resume {}",
-        quote_path(path)
+         a new revert, pass --save FILE. To finish the old one: {}",
+        next_command("hearth kv revert", &[], &format!("--resume {}", quote_path(path)))
     )))
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_client::tables::TableSummary;
-use hearthdb_model::terminal::{escape_line, quote_path, shell_command};
+use hearthdb_model::terminal::{escape_line, quote_path};
 use serde_json::{Value, json};
 
 use super::job_report::JobReport;
@@ -12,6 +12,7 @@ use super::plan::{Direction, Edit, Exclusion, Plan, Step, now_ms};
 use crate::commands::kv::format::format_key_count;
 use crate::data::tables::plain_key;
 use crate::support::failure::Failure;
+use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output};
 use crate::support::text::format_count;
 
@@ -272,7 +273,8 @@ pub(super) fn outcome(
     let file = quote_path(&plan.file.path);
     let is_changed = |job: &Job| job.cancelled_for.is_some() || job.restored_for.is_some();
     if plan.edits.iter().any(|edit| edit.is_done) || plan.jobs.all.iter().any(is_changed) {
-        output.note(&format!("to undo this revert: hearth kv revert --undo {file}"));
+        let command = next_command("hearth kv revert", &[], &format!("--undo {file}"));
+        output.note(&format!("to undo this revert: {command}"));
     }
     let problems = Vec::from_iter(job_problem(&report).into_iter().chain(key_problem(&report)));
     if problems.is_empty() { Ok(()) } else { Err(Failure::Failed(problems.join(" "))) }
@@ -284,9 +286,9 @@ fn job_problem(report: &Report<'_>) -> Option<String> {
     (started > 0).then(|| {
         format!(
             "{} had already started, so the effects may remain. Check the later writes with \
-             `hearth kv changes --since {}`, and revert any that this revert did not include.",
+             `{}`, and revert any that this revert did not include.",
             format_count(started, "job"),
-            report.plan.header.to
+            next_command("hearth kv changes", &[], &format!("--since {}", report.plan.header.to))
         )
     })
 }
@@ -336,7 +338,7 @@ fn key_problem(report: &Report<'_>) -> Option<String> {
 fn command_by_key(plan: &Plan) -> String {
     let header = &plan.header;
     if let Some(file) = &header.request.undo {
-        return format!("hearth kv revert --undo {file} --by-key");
+        return next_command("hearth kv revert", &[], &format!("--undo {file} --by-key"));
     }
     let revisions = Vec::from_iter(header.request.revisions.iter().map(u64::to_string));
     let period = if revisions.is_empty() {
@@ -346,5 +348,5 @@ fn command_by_key(plan: &Plan) -> String {
     };
     let exact = if header.scope.is_exact { "--exact " } else { "" };
     let names = Vec::from_iter(header.scope.names.iter().map(String::as_str));
-    shell_command("hearth kv revert", &names, &format!("{exact}{period} --by-key"))
+    next_command("hearth kv revert", &names, &format!("{exact}{period} --by-key"))
 }
