@@ -94,7 +94,7 @@ impl<'a> RowEncoder<'a> {
         if self.value_column.is_none() && !self.typed.types.is_empty() {
             for column in &self.columns.all[self.columns.known..] {
                 input.report.note(format!(
-                    "the column {} is not declared, so it is stored with an unknown type",
+                    "the column {} is not declared, so its type is unknown",
                     quote(&column.name)
                 ));
             }

@@ -175,7 +175,13 @@ impl Import {
             _ if !self.primary_key.is_empty() => self.primary_key.clone(),
             Some(stated) if !stated.key.is_empty() => names_of(&stated.key),
             _ if table.is_declared => declared.clone(),
-            _ => Vec::new(),
+            _ => {
+                return Err(Failure::Usage(format!(
+                    "the table {} is not declared. Name the columns of its key, as in \
+                     --primary-key id",
+                    table.name
+                )));
+            }
         };
         let distinct = HashSet::<_>::from_iter(&given).len();
         if distinct != given.len() || !(1..=KEY_PARTS_MAX).contains(&distinct) {
