@@ -20,7 +20,7 @@ pub enum Age {
     Get(get::Get),
     /// Delete all ages stored under a name
     Delete(delete::Delete),
-    /// Import names and ages from CSV
+    /// Import names and ages from CSV or JSON
     Import(import::Import),
     /// Export names and ages as CSV
     Export(export::Export),
