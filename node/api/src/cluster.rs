@@ -258,7 +258,7 @@ pub struct Member {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unready_reason: Option<String>,
     /// The prefixes of the tables that it declares, of those that the principal may read. Absent if the
-    /// member did not respond, has not started its application, or runs release 0.6.0.
+    /// member did not respond, or has not started its application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables: Option<Vec<String>>,
     /// The highest feature level that the member's binary supports, or null if unknown.
