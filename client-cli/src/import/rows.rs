@@ -1,7 +1,8 @@
 //! Reads the rows of a table from CSV or JSON, as lists of named values.
 //!
 //! The header of CSV is the first record that names the columns of the key. That also settles the
-//! separator, and makes the records above it a title.
+//! separator, and makes the records above it a title. A record with only one name is the header only
+//! if none with more follows.
 
 use hearthdb_store::schema::Fields;
 use hearthdb_store::schema::convert::DecimalMark;
@@ -52,16 +53,18 @@ impl Format {
         let has_key = |(_, cells): &(Dialect, Vec<Cell<'_>>)| {
             key.iter().all(|name| cells.iter().any(|cell| fold_name(&cell.text) == *name))
         };
-        let mut records = csv::preview(input).take(HEADER_RECORDS_MAX).enumerate();
-        let header = records.find_map(|(titles, (record, end))| {
+        let records = csv::preview(input).take(HEADER_RECORDS_MAX).enumerate();
+        let headers = records.filter_map(|(titles, (record, end))| {
             // Among equals, the last is chosen, which is then the comma.
             let candidates = Dialect::candidates(record).rev().filter(has_key);
             let (dialect, cells) = candidates.max_by_key(|(_, cells)| cells.len())?;
-            let names = cells.into_iter().map(|cell| cell.text.into_owned()).collect();
-            Some((titles, end, Self::Csv { dialect, names }))
+            let names = Vec::from_iter(cells.into_iter().map(|cell| cell.text.into_owned()));
+            Some((titles, end, dialect, names))
         });
-        drop(records);
-        let Some((titles, end, format)) = header else { return Ok(None) };
+        // A title may be the key's name, as `Country` is above `country;capital`.
+        let header =
+            headers.min_by_key(|(.., names)| names.iter().filter(|it| !it.is_empty()).count() == 1);
+        let Some((titles, end, dialect, names)) = header else { return Ok(None) };
         // The note names the line before its end is parsed.
         let last_character = input.rest().floor_char_boundary(end - 1);
         input.advance(last_character);
@@ -72,7 +75,7 @@ impl Format {
                 .note(format!("line {line} is the header, so the lines above it are skipped"));
         }
         input.advance(end - last_character);
-        Ok(Some(format))
+        Ok(Some(Self::Csv { dialect, names }))
     }
 
     /// Spreadsheets separate cells with semicolons where numbers have a decimal comma.

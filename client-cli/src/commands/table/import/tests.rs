@@ -68,6 +68,8 @@ fn every_way_to_save_a_table_gives_the_same_rows() {
         ("", &csv.replace(',', "|").replace('\n', "\r")),
         ("", &csv.replace(',', ", ")),
         ("", &format!("\u{feff}[Draft], 2027\n\n{csv} \n\n")),
+        ("", &format!("ID\n{}", csv.replace(',', "|"))),
+        ("", &format!("ID,,,,\n{csv}")),
         ("--null NULL", &csv.replace(",,,", ",NULL,NULL,")),
         ("--decimal-mark comma", &csv.replace("1234.50", "\"1234,50\"")),
         ("--dates unix-ms", &lines.replace("\"2027-01-02\"", "1798848000000")),
