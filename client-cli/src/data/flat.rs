@@ -240,10 +240,11 @@ impl Flattener {
 
     fn name_columns(&mut self) {
         let visible = self.columns.iter_mut().filter(|column| !column.is_hidden);
-        make_unique(visible.map(|column| {
+        let names = visible.map(|column| {
             column.name.clone_from(&column.field);
             &mut column.name
-        }));
+        });
+        make_unique(names, str::to_owned);
     }
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct Printer {
 impl Printer {
     pub(crate) fn new(layout: Layout, mut names: Vec<String>) -> Self {
         if layout != Layout::Table {
-            make_unique(&mut names);
+            make_unique(&mut names, str::to_owned);
         }
         let mut table = StreamingTable::new(&names);
         table.width_max = WIDTH_MAX;

@@ -156,15 +156,19 @@ pub(crate) fn file_failure(error: io::Error) -> Failure {
     Failure::Failed(staging_error(error))
 }
 
-/// Appends `_2`, `_3` and so on to each name that repeats an earlier one. SQL ignores case.
-pub(crate) fn make_unique<'a>(names: impl IntoIterator<Item = &'a mut String>) {
+/// Appends `_2`, `_3` and so on to each name that repeats an earlier one. Names are compared as
+/// `fold` returns them.
+pub(crate) fn make_unique<'a>(
+    names: impl IntoIterator<Item = &'a mut String>,
+    fold: fn(&str) -> String,
+) {
     let names = Vec::from_iter(names);
-    let mut taken = HashSet::<_>::from_iter(names.iter().map(|name| name.to_ascii_lowercase()));
+    let mut taken = HashSet::<_>::from_iter(names.iter().map(|name| fold(name)));
     let mut seen = HashSet::new();
     for name in names {
-        if !seen.insert(name.to_ascii_lowercase()) {
+        if !seen.insert(fold(name)) {
             let mut candidates = (2_u32..).map(|number| format!("{name}_{number}"));
-            let unused = candidates.find(|it| taken.insert(it.to_ascii_lowercase()));
+            let unused = candidates.find(|it| taken.insert(fold(it)));
             *name = unused.unwrap_or_default();
         }
     }

@@ -23,7 +23,7 @@ fn only_csv_for_a_spreadsheet_changes_text_that_could_be_a_formula() {
 #[test]
 fn repeated_names_get_a_suffix_that_is_not_taken() {
     let mut names = ["id", "ID", "id_2", "id"].map(str::to_owned);
-    make_unique(&mut names);
+    make_unique(&mut names, str::to_ascii_lowercase);
     assert_eq!(names, ["id", "ID_3", "id_2", "id_4"]);
 }
 
@@ -45,7 +45,7 @@ fn columns_come_from_the_key_the_catalog_and_every_row() {
             "id,declared,id_2|1,null,1|1,null,7",
             false,
         ),
-        (&[(ONE, r#"{"a":1,"a":2,"A":3}"#)], "id,declared,a,A_2|1,null,2,3", false),
+        (&[(ONE, r#"{"a":1,"a":2,"A":3}"#)], "id,declared,a,A|1,null,2,3", false),
         (&[(ONE, r#" "a\n" "#)], r#"id,declared,value|1,null,"a\n""#, false),
         (&[(ONE, "{broken")], r#"id,declared,value|1,null,"{broken""#, true),
         (&[("t/1", "{}")], r#"id,declared|"1",null"#, true),

@@ -102,8 +102,10 @@ def own_exports(shell):
     (shell.directory / "counts.csv").write_text('id,n\n"",1\n007,\n')
     shell.hearth("table", "import", "counts", "--primary-key=id", "--value=n", "--types=-",
                  "counts.csv", stdin="id,text\nn,int\n")
+    shell.hearth("table", "import", "untyped", "--primary-key=id",
+                 stdin='{"id":1,"Tag":"1","tag":[1]}{"id":2,"Tag":"a","tag":"a"}')
     arrays = "--array=tags,grid,events", "--jsonb=events"
-    exports = [(table, options) for table in ("Order", "customer", "stock", "counts")
+    exports = [(table, options) for table in ("Order", "customer", "stock", "counts", "untyped")
                for options in ([], ["-o", "json"])]
     for number, (table, options) in enumerate([*exports, ("customer", arrays)]):
         copy, file = f"copy{number}", f"copy{number}.data"
@@ -114,6 +116,8 @@ def own_exports(shell):
             types = ["--types=customer.types", "--primary-key=customer_id"]
         shell.hearth("table", "import", copy, file, *types)
         ensure_equal(f"{table} {options}", stored(table), stored(copy))
+    error = shell.hearth("table", "export", "untyped", "--primary-key=Tag", status=1)
+    ensure("other names with --primary-key" in error, error)
 
 
 def duplicates(shell):

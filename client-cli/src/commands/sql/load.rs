@@ -113,7 +113,14 @@ pub(super) async fn load_table(
             refusal: problem.map(|it| format!("the column {}.{} {it}", table.name, column.name)),
         });
     }
-    make_unique(columns.iter_mut().map(|column| &mut column.name));
+    let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
+    make_unique(columns.iter_mut().map(|column| &mut column.name), str::to_ascii_lowercase);
+    for (name, column) in names.iter().zip(&columns).filter(|(name, it)| **name != it.name) {
+        output.note(&format!(
+            "SQL ignores case, so in {}, the field {name} is the column {}",
+            table.name, column.name
+        ));
+    }
     staged.file.finish(staged.rows, columns)
 }
 

@@ -4,7 +4,8 @@ use std::borrow::Cow;
 use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::PathBuf;
 
-use hearth_client::tables::{ColumnType, TableSummary};
+use hearth_client::tables::{ColumnInfo, ColumnType, TableSummary};
+use hearthdb_api::columns::VALUE_COLUMN;
 use hearthdb_model::terminal::{escape_lines, is_control};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
@@ -82,7 +83,7 @@ impl Export {
             return Err(Failure::Usage(reason.to_owned()));
         }
         let mut snapshot = self.snapshot.open(connection, output).await?;
-        let table = self.name_key(require_table(&snapshot.tables, &self.table)?.clone())?;
+        let mut table = self.name_key(require_table(&snapshot.tables, &self.table)?.clone())?;
 
         let mut header = String::new();
         let (flattener, mut file, rows) = if is_json {
@@ -94,9 +95,14 @@ impl Export {
             self.check_csv_columns(&flattener)?;
             let names = flattener.columns().map(|column| Cell::Text(column.name.as_str().into()));
             csv::push_row(&mut header, names);
+            self.csv.add_json_types(&flattener, &mut table);
             (flattener, file, rows)
         };
-        flattener.renamed().for_each(|note| output.note(&note));
+        // An import would store the field under its new name.
+        if let Some(renamed) = flattener.renamed().next() {
+            let remedy = "To keep its name, give the key's columns other names with --primary-key";
+            return Err(Failure::Failed(format!("nothing was exported: {renamed}. {remedy}")));
+        }
         if let Some(path) = &self.save_types {
             let types = serde_json::to_string(&table).map_err(io::Error::other);
             let written = types.and_then(|types| std::fs::write(path, types + "\n"));
@@ -139,6 +145,7 @@ impl Export {
             let problems = [
                 column.type_problem().filter(|_| !self.csv.jsonb.contains(name)),
                 column.default_problem().filter(|_| !self.snapshot.missing_as_null),
+                name.is_empty().then(|| "has an empty name. Rename it".to_owned()),
                 name.contains('\0').then(|| "has a NUL in its name. Rename it".to_owned()),
             ];
             if let Some(problem) = problems.into_iter().flatten().next() {
@@ -222,6 +229,26 @@ impl Encode for Csv {
 }
 
 impl Csv {
+    /// Gives the type `json` to each untyped column that is written as JSON. An import could not tell
+    /// its cells from text.
+    fn add_json_types(&self, flattener: &Flattener, table: &mut TableSummary) {
+        for column in flattener.columns().skip(table.key.len()) {
+            let name = &column.name;
+            let is_json = column.has(Kind::Nested) || self.jsonb.contains(name);
+            // That type would say that the rows are not objects.
+            let may_be_row = table.columns.is_empty() && name == VALUE_COLUMN;
+            if column.info.r#type == ColumnType::Unknown
+                && is_json
+                && !may_be_row
+                && !self.array.contains(name)
+            {
+                let mut info = ColumnInfo { r#type: ColumnType::Json, ..column.info.clone() };
+                info.default.get_or_insert_with(|| "null".to_owned());
+                table.types.insert(name.clone(), info);
+            }
+        }
+    }
+
     /// Returns `None` if the cell must be an array, and is not.
     fn convert<'a>(&self, column: &Column, cell: &'a Cell<'_>) -> Option<Cow<'a, Cell<'a>>> {
         let is_jsonb = self.jsonb.contains(&column.name);
