@@ -71,6 +71,8 @@ open_enum! {
         OffsetDateTimeSpaced,
         /// Text that is a UUID, in lowercase and with hyphens.
         Uuid,
+        /// An amount with its unit, such as `$1,200.00` or `2 days`, whose text does not sort by size.
+        Quantity,
     }
 }
 

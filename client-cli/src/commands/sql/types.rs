@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-use hearth_client::tables::ColumnType;
+use hearth_client::tables::{ColumnType, Notation};
 use hearthdb_model::index::Timestamp;
 
 use crate::data::column::{Column, Kind};
@@ -125,6 +125,11 @@ impl Encoder {
             _ if column.has(Kind::Number) => (survey.integer_type(), None),
             r#type if r#type == ColumnType::Boolean || column.has(Kind::Boolean) => {
                 (SqlType::Cast("BOOLEAN"), None)
+            }
+            _ if column.info.notation == Some(Notation::Quantity) => {
+                let problem = "holds money or intervals, which would compare as text. Import it as \
+                    a number";
+                (VARCHAR, Some(problem))
             }
             _ => (VARCHAR, None),
         };

@@ -90,7 +90,7 @@ fn read_csv(input: &mut Input) -> Result<StatedTypes, String> {
         if columns.iter().any(|other| other.name == column.name) {
             return Err(format!("the column {} appears twice. Remove one", quote(&column.name)));
         }
-        if column.info.as_ref().is_some_and(|info| info.r#type == ColumnType::Unknown) {
+        if let Some(ColumnInfo { r#type: ColumnType::Unknown, notation: None, .. }) = column.info {
             notes.push(format!(
                 "the column {} is of the type {}, which Hearth does not know. If that is a typo, use \
                  a type of PostgreSQL such as numeric or timestamptz",
@@ -168,6 +168,7 @@ fn to_column_info(type_name: &str) -> ColumnInfo {
         "bytea" | "bytes" | "blob" => (ColumnType::Bytes, None),
         "boolean" | "bool" => (ColumnType::Boolean, None),
         "json" | "jsonb" => (ColumnType::Json, None),
+        "money" | "interval" => (ColumnType::Unknown, Some(Notation::Quantity)),
         _ => (ColumnType::Unknown, None),
     };
     ColumnInfo { notation, ..r#type.into() }
