@@ -224,8 +224,8 @@ impl Problem {
         self.code == code.as_str()
     }
 
-    /// Returns whether the node does not know the request's path under `/v1/`, its method, or one of its
-    /// parameters. For a request that this client built, the node is then older than the client.
+    /// Returns whether the node does not know the request's path under `/v1/`, its method, a parameter or a
+    /// field of its body. For a request that this client built, the node is then older than the client.
     #[doc(hidden)]
     pub fn is_unknown_request(&self) -> bool {
         // The codes also have other causes. Every release uses these words.
@@ -233,6 +233,7 @@ impl Problem {
             (Code::NotFound, "no endpoint at /v1/"),
             (Code::MethodNotAllowed, " does not support "),
             (Code::InvalidParameter, ": unknown parameter"),
+            (Code::InvalidBody, "body: unknown field "),
         ];
         phrases.iter().any(|(code, phrase)| self.has_code(*code) && self.detail.contains(phrase))
     }

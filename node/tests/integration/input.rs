@@ -24,16 +24,20 @@ fn open_session(node: &TestNode) -> Value {
 #[test]
 fn client_recognizes_a_request_that_the_node_does_not_know() {
     let node = TestNode::start_ready(&[]);
-    for (line, is_unknown) in [
-        ("GET /v1/future", true),
-        ("PUT /v1/cluster", true),
-        ("GET /v1/kv/a?future=1", true),
+    for (line, body, is_unknown) in [
+        ("GET /v1/future", "", true),
+        ("PUT /v1/cluster", "", true),
+        ("GET /v1/kv/a?future=1", "", true),
+        ("POST /v1/compact", r#"{"revision":1,"future":true}"#, true),
         // Only some applications have other paths.
-        ("GET /other", false),
-        ("GET /v1/tables/missing", false),
-        ("GET /v1/kv/a?revision=x", false),
+        ("GET /other", "", false),
+        ("GET /v1/tables/missing", "", false),
+        ("GET /v1/kv/a?revision=x", "", false),
+        ("POST /v1/compact", r#"{"revision":"x"}"#, false),
+        // The user writes the body of a transaction.
+        ("POST /v1/txn", r#"{"els":[]}"#, false),
     ] {
-        let (status, response) = call(&node, line, &[], "");
+        let (status, response) = call(&node, line, &[], body);
         let text = |field: &str| response[field].as_str().unwrap();
         let problem =
             Problem { detail: text("detail").into(), ..Problem::new(status, text("code")) };
