@@ -90,14 +90,14 @@ async fn the_application_states_what_its_types_hide() {
     // Only the Rust type knows the column `age`.
     let rows = json!([
         {"row": r#"{"age":30}"#, "set": {"is_banned": "true"}},
-        {"row": r#"{"age":30}"#, "set": {"is_banned": "1"}},
+        {"row": r#"{"age":30}"#, "set": {"is_banned": "2"}},
         {"row": r#"{"age":30}"#, "set": {"age": "300"}},
         {"row": "{}"},
     ]);
     let response = api(&cluster, 0).send_ok("POST /v1/tables/lines/", json!({"rows": rows})).await;
     let expected = json!([
         {"row": r#"{"age":30,"is_banned":true}"#},
-        {"error": "the column is_banned must be true or false, not 1"},
+        {"error": "the column is_banned must be true or false, not 2"},
         {"error": "the application cannot read the row: invalid value: integer `300`, expected u8"},
         {"error": "the application cannot read the row: missing field `age`"},
     ]);
