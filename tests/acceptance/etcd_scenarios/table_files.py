@@ -103,7 +103,7 @@ def own_exports(shell):
     shell.hearth("table", "import", "counts", "--primary-key=id", "--value=n", "--types=-",
                  "counts.csv", stdin="id,text\nn,int\n")
     shell.hearth("table", "import", "untyped", "--primary-key=id",
-                 stdin='{"id":1,"Tag":"1","tag":[1]}{"id":2,"Tag":"a","tag":"a"}')
+                 stdin='{"id":1,"Tag":"[1]","tag":[1]}{"id":2,"Tag":"a","tag":"a"}')
     arrays = "--array=tags,grid,events", "--jsonb=events"
     exports = [(table, options) for table in ("Order", "customer", "stock", "counts", "untyped")
                for options in ([], ["-o", "json"])]

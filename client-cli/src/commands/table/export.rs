@@ -95,7 +95,7 @@ impl Export {
             self.check_csv_columns(&flattener)?;
             let names = flattener.columns().map(|column| Cell::Text(column.name.as_str().into()));
             csv::push_row(&mut header, names);
-            self.csv.add_json_types(&flattener, &mut table);
+            self.csv.add_types(&flattener, &mut table);
             (flattener, file, rows)
         };
         // An import would store the field under its new name.
@@ -229,20 +229,26 @@ impl Encode for Csv {
 }
 
 impl Csv {
-    /// Gives the type `json` to each untyped column that is written as JSON. An import could not tell
-    /// its cells from text.
-    fn add_json_types(&self, flattener: &Flattener, table: &mut TableSummary) {
+    /// Gives a type to each untyped column that is written as JSON, or has only text. An import could
+    /// not tell which of the two `[1]` is.
+    fn add_types(&self, flattener: &Flattener, table: &mut TableSummary) {
         for column in flattener.columns().skip(table.key.len()) {
             let name = &column.name;
-            let is_json = column.has(Kind::Nested) || self.jsonb.contains(name);
-            // That type would say that the rows are not objects.
+            let r#type = if column.has(Kind::Nested) || self.jsonb.contains(name) {
+                ColumnType::Json
+            } else if column.has(Kind::Text) && !column.is_mixed() {
+                ColumnType::Text
+            } else {
+                continue;
+            };
+            // A type would say that the rows are not objects.
             let may_be_row = table.columns.is_empty() && name == VALUE_COLUMN;
             if column.info.r#type == ColumnType::Unknown
-                && is_json
+                && column.info.notation.is_none()
                 && !may_be_row
                 && !self.array.contains(name)
             {
-                let mut info = ColumnInfo { r#type: ColumnType::Json, ..column.info.clone() };
+                let mut info = ColumnInfo { r#type, ..column.info.clone() };
                 info.default.get_or_insert_with(|| "null".to_owned());
                 table.types.insert(name.clone(), info);
             }
