@@ -27,7 +27,7 @@ def start(sandbox, example, port):
     """Starts three nodes, and returns the URLs of the application on two of them."""
     program = pathlib.Path(os.environ["EXAMPLES"]) / example
     ports = f"--base-port={port + 80}", f"--peer-base-port={port - 920}"
-    dev = sandbox.start(example, program, "dev", *ports)
+    dev = sandbox.start(example, program, "dev", f"--data-dir={example}", *ports)
     # Unlike SIGKILL, this waits until the nodes have stopped.
     sandbox.callback(lambda: (dev.terminate(), dev.wait()))
     wait_until("three nodes", lambda: "nodes are ready" in sandbox.log(example))
