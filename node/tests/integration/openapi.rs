@@ -72,6 +72,9 @@ const SAMPLE_INPUTS: [&str; 51] = [
 /// mutually exclusive parameters or a name that must identify a member.
 fn has_non_schema_constraint(name: &str, input: &str) -> bool {
     match name {
+        // The schema has the plain form of a duration, and a node also reads those that people type.
+        "ttl" | "max_staleness" | "wait" if ["1h 30m", "1.5h", "2hours"].contains(&input) => true,
+        "max_staleness" => input == "0",
         // `node` must be a member name. `since` must be an absolute or relative time.
         "node" | "since" => true,
         // An empty value also means `true`, which a boolean schema cannot express.
