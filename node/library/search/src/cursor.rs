@@ -19,7 +19,7 @@ pub(crate) struct Sorting {
     pub(crate) orders: Vec<Order>,
 }
 
-/// Where a page begins, before its offset.
+/// The start of a page, before its offset.
 #[derive(Debug, Default)]
 pub(crate) struct Place {
     /// A term for each order.

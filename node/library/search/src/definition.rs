@@ -28,7 +28,7 @@ pub(crate) struct Definition {
     pub(crate) columns: &'static [&'static str],
 }
 
-/// What precedes the tokens of one scope in FTS5. Each scope then has its own lists of rows, so a search in
+/// The prefixes of one scope's tokens in FTS5. Each scope then has its own lists of rows, so a search in
 /// a small one is fast.
 ///
 /// With a language, a text is indexed twice. Stems find other inflections. Words find prefixes, and

@@ -59,7 +59,7 @@ enum BytesArg {
     Escape,
 }
 
-/// What an import knows about a column's values.
+/// The type of a column's values in an import.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ValueType {
     pub(super) info: ColumnInfo,

@@ -26,7 +26,7 @@ pub(super) struct Pager<'a> {
     names: Vec<Vec<u8>>,
 }
 
-/// What the rows of a group have in common.
+/// The properties that the rows of a group share.
 #[derive(Clone, Copy)]
 struct Level<'a> {
     /// The number of orders in which they are equal.

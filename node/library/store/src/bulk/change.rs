@@ -345,7 +345,7 @@ pub(super) struct BulkPage {
     /// Whether no key follows `keys`.
     is_last: bool,
     step_rows: usize,
-    /// What the job records, without this page's rows and its last key.
+    /// The job's progress, without this page's rows and its last key.
     position: Option<Position>,
 }
 

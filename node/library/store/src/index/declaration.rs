@@ -197,7 +197,7 @@ pub fn check_equality_field<T: DeserializeOwned, V: DeserializeOwned>(
     reason.map_or(Ok(()), |reason| Err(describe_field::<T>(path, &reason)))
 }
 
-/// What the type of the rows says about the terms in a column of a search.
+/// The type of the terms in a search column, as inferred from the row type.
 #[derive(Debug, Clone, Copy)]
 pub struct ColumnShape {
     /// `None` if the type accepts any JSON.

@@ -31,7 +31,7 @@ pub enum Source<'a> {
     Text(&'a str),
 }
 
-/// What is known about the spelling of a file's values.
+/// The notations of a file's values, where they are known.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Spelling {
     /// The decimal mark of the numbers in text. A JSON number always has a point.
