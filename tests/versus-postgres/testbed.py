@@ -21,8 +21,7 @@ def build_programs():
     shutil.copyfile(HERE.parents[1] / "Cargo.lock", HERE / "Cargo.lock")
     build = ["cargo", "build", "--release", "--target-dir", TARGET]
     subprocess.run(build, cwd=HERE, check=True)
-    generator = "-p hearthdb-testkit -F programs --bin bench".split()
-    subprocess.run([*build, *generator], cwd=HERE.parents[1], check=True)
+    subprocess.run([*build, "-p", "hearthdb-testkit", "--bin", "bench"], cwd=HERE, check=True)
     return TARGET / "release"
 
 
