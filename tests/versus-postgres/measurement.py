@@ -88,6 +88,12 @@ def measure_in_turns(cases, options):
     ]
 
 
+def seconds_of(action):
+    start = time.monotonic()
+    action()
+    return time.monotonic() - start
+
+
 def cpu_seconds(service):
     """Returns the CPU time of the servers and their children, including those that have ended."""
     ticks = 0

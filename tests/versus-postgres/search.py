@@ -7,8 +7,7 @@ from functools import partial
 from statistics import geometric_mean, median
 from urllib.parse import urlencode
 
-from backfill import seconds_of
-from measurement import measure_in_turns, print_header, print_row
+from measurement import measure_in_turns, print_header, print_row, seconds_of
 from services import Postgres, call, start_hearth, start_on_postgres, wait_for_route
 from testbed import find_postgres, wait_until
 

@@ -12,7 +12,7 @@ TARGET = HERE.parents[1] / "target/versus-postgres"
 POSTGRES_VERSION = "18.6"
 
 sys.path.append(str(HERE.with_name("acceptance")))
-from etcd_scenarios.sandbox import Sandbox
+from etcd_scenarios.sandbox import Sandbox, kill
 from hearth_node import Node, initial_cluster
 
 
@@ -106,6 +106,9 @@ class Testbed(Sandbox):
         process.terminate()
         process.wait()
         return lambda: self.start(name, *process.args, instance=instance).pid
+
+    def kill(self, pid):
+        kill(self.servers.pop(pid)[0])
 
 
 def wait_until(event, check, timeout_seconds=60):

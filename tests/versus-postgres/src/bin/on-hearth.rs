@@ -35,18 +35,6 @@ const PURCHASED: Table<i64, i64> = Table::new("purchased/");
 const CONFIRMED: Table<i64, i64> = Table::new("confirmed/");
 const CONFIRMATIONS: Queue<i64> = Queue::new("confirmations");
 
-/// The next release's `Post`.
-#[derive(serde::Serialize, serde::Deserialize)]
-struct TaggedPost {
-    slug: String,
-    topic: i64,
-    author: i64,
-    body: String,
-    tag: Option<String>,
-}
-
-const TAGGED_POSTS: Table<TaggedPost, i64> = Table::new("posts/");
-
 pub fn main() -> ExitCode {
     let router = Router::new()
         .route("/empty", get(async || ()))
@@ -69,9 +57,7 @@ pub fn main() -> ExitCode {
         .route("/seed/posts/{start}/{end}", post(seed_posts))
         .route("/totals", get(totals))
         .route("/totals/purchases", get(purchase_totals));
-    // The command `backfill` deploys several releases.
-    let version = std::env::var("VERSUS_VERSION").unwrap_or("0".to_owned()).leak();
-    let mut app = App::new("versus", version).index(BY_SLUG).index(BY_TOPIC);
+    let mut app = App::new("versus", "0").index(BY_SLUG).index(BY_TOPIC);
     // The other services have no worker, so only the endurance run starts one.
     if std::env::var_os("VERSUS_WORKER").is_some() {
         app = app.worker(CONFIRMATIONS, 256, confirm);
@@ -80,16 +66,6 @@ pub fn main() -> ExitCode {
         Ok("table") => app = app.search(TEXT),
         Ok("scope") => app = app.search(SCOPED_TEXT),
         _ => {}
-    }
-    if let Ok(tag) = std::env::var("VERSUS_BACKFILL") {
-        let tag = &*tag.leak();
-        let is_due = move |post: &TaggedPost| {
-            post.slug.starts_with("seed-") && post.tag.as_deref() != Some(tag)
-        };
-        app = app.backfill("tags", TAGGED_POSTS, is_due, async move |_, _, post| {
-            post.tag = Some(tag.to_owned());
-            Ok(())
-        });
     }
     app.setup(async |app, (), node| {
         Ok(app.serve(router.route("/hold/{queries}", post(hold).with_state(node.store()))))
