@@ -118,7 +118,7 @@ pub mod request {
 
 #[cfg(doctest)]
 #[doc = include_str!("../../../../README.md")]
-#[doc = include_str!("../../../../docs/build-an-application.md")]
+#[doc = include_str!("../../../../docs/applications/tutorial.md")]
 #[doc = include_str!("../../../../docs/concepts/transactions.md")]
 #[doc = include_str!("../../../../docs/coming-from-sql.md")]
 #[doc = include_str!("../../../../docs/concepts/exactly-once.md")]
