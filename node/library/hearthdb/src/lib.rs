@@ -120,7 +120,7 @@ pub mod request {
 #[doc = include_str!("../../../../README.md")]
 #[doc = include_str!("../../../../docs/applications/tutorial.md")]
 #[doc = include_str!("../../../../docs/concepts/transactions.md")]
-#[doc = include_str!("../../../../docs/coming-from-sql.md")]
+#[doc = include_str!("../../../../docs/applications/coming-from-sql.md")]
 #[doc = include_str!("../../../../docs/concepts/exactly-once.md")]
 #[doc = include_str!("../../../../docs/concepts/queues.md")]
 #[doc = include_str!("../../../../docs/concepts/local-reads.md")]
