@@ -119,11 +119,9 @@ pub mod request {
 #[cfg(doctest)]
 #[doc = include_str!("../../../../README.md")]
 #[doc = include_str!("../../../../docs/applications/tutorial.md")]
-#[doc = include_str!("../../../../docs/concepts/transactions.md")]
+#[doc = include_str!("../../../../docs/applications/transactions.md")]
 #[doc = include_str!("../../../../docs/applications/coming-from-sql.md")]
-#[doc = include_str!("../../../../docs/concepts/exactly-once.md")]
 #[doc = include_str!("../../../../docs/concepts/queues.md")]
-#[doc = include_str!("../../../../docs/concepts/local-reads.md")]
 #[doc = include_str!("../../../../docs/concepts/indexes.md")]
 #[doc = include_str!("../../../../docs/concepts/live-queries.md")]
 struct Guides;
