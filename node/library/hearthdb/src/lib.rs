@@ -121,7 +121,7 @@ pub mod request {
 #[doc = include_str!("../../../../docs/applications/tutorial.md")]
 #[doc = include_str!("../../../../docs/applications/transactions.md")]
 #[doc = include_str!("../../../../docs/applications/coming-from-sql.md")]
-#[doc = include_str!("../../../../docs/concepts/queues.md")]
+#[doc = include_str!("../../../../docs/applications/queues.md")]
 #[doc = include_str!("../../../../docs/applications/indexes.md")]
 #[doc = include_str!("../../../../docs/concepts/live-queries.md")]
 struct Guides;
