@@ -123,5 +123,5 @@ pub mod request {
 #[doc = include_str!("../../../../docs/applications/coming-from-sql.md")]
 #[doc = include_str!("../../../../docs/applications/queues.md")]
 #[doc = include_str!("../../../../docs/applications/indexes.md")]
-#[doc = include_str!("../../../../docs/concepts/live-queries.md")]
+#[doc = include_str!("../../../../docs/applications/live-queries.md")]
 struct Guides;
