@@ -1,4 +1,4 @@
-//! Runs the code of `docs/how-to/change-a-table.md`, which has a copy of each module below.
+//! Runs the code of `docs/applications/changing-a-table.md`, which has a copy of each module below.
 
 use hearth::testing::Cluster;
 use hearth::{App, BoxError, Error, Index, Store, Table};
@@ -21,6 +21,68 @@ macro_rules! example {
             json!(store.get(USERS.key(1)).await.unwrap().unwrap().value)
         }
     };
+}
+
+/// The tutorial's program, after the guide's first change.
+#[rustfmt::skip]
+mod add_indexed_column {
+    use axum::{Json, Router, extract::Path, routing::get};
+    use hearth::{App, BoxError, Error, Result, Store, Table, testing::Cluster};
+    use serde::{Deserialize, Serialize};
+    use serde_json::{Value, json};
+
+    const NOTES: Table<Note> = Table::new("notes/");
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Note {
+        lines: Vec<String>,
+        title: Option<String>,
+    }
+
+    // The types are those of the row, of its name, and of the indexed field.
+    const BY_TITLE: hearth::Index<Note, String, String> = NOTES.index(&["title"]);
+
+    fn app() -> App {
+        let router = Router::new()
+            .route("/notes/{name}", get(read).post(append))
+            .route("/titles/{title}", get(find));
+        App::new("notes", env!("CARGO_PKG_VERSION"))
+            .index(BY_TITLE)
+            .backfill("note-titles", NOTES, |note| note.title.is_none(), async |_tx, _name, note| {
+                note.title = note.lines.first().map(|line| line.chars().take(100).collect());
+                Ok(())
+            })
+            .serve(router)
+    }
+
+    async fn find(store: Store, Path(title): Path<String>) -> Result<Json<Vec<String>>> {
+        Ok(Json(store.list(BY_TITLE.equal(&title)).names().await?))
+    }
+
+    async fn read(store: Store, Path(name): Path<String>) -> Result<Json<Note>> {
+        Ok(Json(store.get(NOTES.key(name)).await?.ok_or_else(Error::not_found)?.value))
+    }
+
+    async fn append(store: Store, Path(name): Path<String>, line: String) -> Result<Json<Note>> {
+        store.transact(async |tx| {
+            let mut note = tx.get(NOTES.key(&name)).await?.unwrap_or_default();
+            note.lines.push(line.clone());
+            tx.put(NOTES.key(&name), &note);
+            Ok(Json(note))
+        }).await
+    }
+
+    #[tokio::test]
+    async fn an_old_note_is_found_by_its_title() -> Result<(), BoxError> {
+        let mut cluster = Cluster::start(1, || App::new("notes", "0.1.0")).await?;
+        let shopping = Table::<Value>::new("notes/").key("shopping");
+        cluster.store(0).put(shopping, &json!({"lines": ["milk", "bread"]})).await?;
+
+        cluster.upgrade(app).await?;
+        let Json(names) = find(cluster.store(0), Path("milk".to_owned())).await?;
+        assert_eq!(names, ["shopping"]);
+        Ok(())
+    }
 }
 
 #[rustfmt::skip]
@@ -245,9 +307,9 @@ mod change_key {
 fn the_guide_has_this_code() {
     let without_spaces = |text: &str| String::from_iter(text.split_whitespace());
     let source = without_spaces(include_str!("guide.rs"));
-    let guide = include_str!("../../../../../../docs/how-to/change-a-table.md");
+    let guide = include_str!("../../../../../../docs/applications/changing-a-table.md");
     let blocks = Vec::from_iter(guide.split("```rust").skip(1));
-    assert_eq!(blocks.len(), 13);
+    assert_eq!(blocks.len(), 14);
     for block in blocks {
         let (code, _) = block.split_once("```").unwrap();
         assert!(source.contains(&without_spaces(code)), "this is not tested: {code}");
