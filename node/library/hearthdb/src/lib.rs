@@ -124,4 +124,5 @@ pub mod request {
 #[doc = include_str!("../../../../docs/applications/queues.md")]
 #[doc = include_str!("../../../../docs/applications/indexes.md")]
 #[doc = include_str!("../../../../docs/applications/live-queries.md")]
+#[doc = include_str!("../../../../docs/applications/hosting.md")]
 struct Guides;
