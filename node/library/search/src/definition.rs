@@ -37,6 +37,8 @@ pub(crate) struct Definition {
 pub(crate) struct Prefixes {
     pub(crate) word: String,
     pub(crate) stem: String,
+    /// The words that have a [sign](Word::is_signed) are indexed once more, with this prefix.
+    pub(crate) signed: String,
 }
 
 impl Definition {
@@ -79,11 +81,12 @@ impl Definition {
         hasher.digest128().to_le_bytes()
     }
 
-    /// Returns the words and then the stems of each field, with a prefix before each and a space after it.
+    /// Returns the words, the stems and then the signed words of each field, with a prefix before each and a
+    /// space after it.
     pub(crate) fn tokens(&self, row: &Value, prefixes: &Prefixes) -> Vec<String> {
         let language = self.language();
         let tokens = |(declared, path): (&&str, &str)| {
-            let (mut words, mut stems) = (String::new(), String::new());
+            let [mut words, mut stems, mut signed] = [const { String::new() }; 3];
             // A missing field is null.
             let value = path.split('.').fold(row, |value, name| &value[name]);
             for_each_text(value, &mut |text| {
@@ -95,22 +98,26 @@ impl Definition {
                 }
                 for_each_word(text, |word: Word| {
                     words.extend([prefixes.word.as_str(), &word.text, " "]);
+                    if word.is_signed {
+                        signed.extend([prefixes.signed.as_str(), &word.text, " "]);
+                    }
                     if let Some(language) = language {
                         stems.extend([prefixes.stem.as_str(), &language.stem(&word, text), " "]);
                     }
                 });
             });
-            words + &stems
+            words + &stems + &signed
         };
         self.fields.iter().zip(self.text_paths()).map(tokens).collect()
     }
 
     pub(crate) fn prefixes(&self, scope_id: i64) -> Prefixes {
-        match self.scope_field {
-            Some(_) => Prefixes { word: format!("{scope_id}x"), stem: format!("{scope_id}s") },
-            // No word has this character.
-            None => Prefixes { word: String::new(), stem: "§".to_owned() },
-        }
+        let [word, stem, signed] = match self.scope_field {
+            Some(_) => ['x', 's', 'm'].map(|kind| format!("{scope_id}{kind}")),
+            // No word has these characters.
+            None => ["", "§", "¬"].map(str::to_owned),
+        };
+        Prefixes { word, stem, signed }
     }
 }
 

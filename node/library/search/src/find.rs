@@ -67,6 +67,7 @@ impl<'a, T, K> Find<'a, T, K> {
 
     /// Selects the rows that match `text`, which is anything that a visitor types: words that must all occur,
     /// a `"phrase"`, an `-excluded` word or phrase, and `or` between alternatives. It replaces an earlier text.
+    /// A row that has the sign too is not excluded, so `rm -rf` finds the title `rm -rf`.
     ///
     /// Without an [order](Find::order_by), the best match is first. A blank text is no condition.
     pub fn matching(self, text: impl AsRef<str>) -> Self {

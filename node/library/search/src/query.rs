@@ -1,13 +1,16 @@
 //! The text of a visitor, such as `raft "log entry" -paxos or zab`. No text is a syntax error.
+//!
+//! A pasted text must find its row, even if it looks like syntax. An `or` only finds more rows. A sign could
+//! exclude the row, so a row that has the sign too is never excluded: `rm -rf` finds `rm -rf`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use hearthdb_store::{Code, Error, Result};
 
 use crate::definition::Prefixes;
 use crate::language::Language;
-use crate::words::words;
+use crate::words::{is_quote, strip_sign, words};
 
 const BYTES_MAX: usize = 8192;
 const WORDS_MAX: usize = 1024;
@@ -34,6 +37,8 @@ struct Phrase {
     words: Vec<String>,
     /// Empty without a language.
     stems: Vec<String>,
+    /// Whether a row must either lack it, or have its first word with a sign. Without any other kind of phrase
+    /// in its alternative, a row must have that sign.
     is_excluded: bool,
     /// Whether the last word may continue.
     is_prefix: bool,
@@ -48,14 +53,16 @@ struct Tokens {
     stems: Vec<String>,
     /// The bytes of each word.
     ranges: Vec<Range<usize>>,
+    are_signed: Vec<bool>,
 }
 
 impl Tokens {
     fn new(text: &str, language: Option<Language>) -> Self {
         let words = words(text);
         let stems = words.iter().filter_map(|word| Some(language?.stem(word, text))).collect();
+        let are_signed = words.iter().map(|word| word.is_signed).collect();
         let (words, ranges) = words.into_iter().map(|word| (word.text, word.range)).unzip();
-        Self { words, stems, ranges }
+        Self { words, stems, ranges, are_signed }
     }
 }
 
@@ -75,7 +82,7 @@ impl Query {
             }
         }
         alternatives.push(alternative);
-        alternatives.retain(|phrases| phrases.iter().any(|phrase| !phrase.is_excluded));
+        alternatives.retain(|phrases| !phrases.is_empty());
         for phrases in &alternatives {
             let mut counts = BTreeMap::<&String, usize>::new();
             for token in phrases.iter().flat_map(Phrase::coarsest_tokens) {
@@ -90,34 +97,50 @@ impl Query {
     /// Returns an expression of FTS5 for each alternative. A row matches if it satisfies one.
     pub(crate) fn match_expressions(&self, prefixes: &Prefixes) -> impl Iterator<Item = String> {
         self.alternatives.iter().map(move |phrases| {
-            let required = join(phrases.iter().filter(|it| !it.is_excluded), " AND ", prefixes);
-            match &*join(phrases.iter().filter(|it| it.is_excluded), " OR ", prefixes) {
+            let (excluded, required): (Vec<_>, Vec<_>) =
+                phrases.iter().partition(|phrase| phrase.is_excluded);
+            if required.is_empty() {
+                return join(excluded.iter().map(|it| it.signed_to_fts(prefixes)), " AND ");
+            }
+            let required = join(required.iter().map(|it| it.to_fts(prefixes)), " AND ");
+            let without_sign = |phrase: &Phrase| {
+                format!("({} NOT {})", phrase.to_fts(prefixes), phrase.signed_to_fts(prefixes))
+            };
+            match &*join(excluded.into_iter().map(without_sign), " OR ") {
                 "" => required,
                 excluded => format!("({required}) NOT ({excluded})"),
             }
         })
     }
 
-    /// Returns an expression for each alternative, which all its matches satisfy, and which ranks them.
+    /// Returns the expressions whose scores add up to the rank of a row. Each match satisfies at least one.
+    /// An alternative has one for its required phrases, and one for its signs.
     ///
-    /// It has no `NOT`. Together with `OR`, that makes BM25 depend on the IDs of the rows in SQLite 3.46 to
+    /// They have no `NOT`. Together with `OR`, that makes BM25 depend on the IDs of the rows in SQLite 3.46 to
     /// 3.51, and so on the node.
     pub(crate) fn rank_expressions(&self, prefixes: &Prefixes) -> impl Iterator<Item = String> {
-        self.alternatives.iter().map(move |phrases| {
+        let expressions = self.alternatives.iter().flat_map(move |phrases| {
             let mut counts = BTreeMap::<Option<&String>, usize>::new();
             let ranked = phrases.iter().filter(|phrase| !phrase.is_excluded).filter(|&phrase| {
                 let count = counts.entry(phrase.coarsest_tokens().first()).or_default();
                 *count += 1;
                 *count <= RANKED_REPETITIONS_MAX
             });
-            join(ranked.take(RANKED_PHRASES_MAX), " AND ", prefixes)
-        })
+            let ranked = ranked.map(|phrase| phrase.to_fts(prefixes));
+            let excluded = phrases.iter().filter(|phrase| phrase.is_excluded);
+            let signed = BTreeSet::from_iter(excluded.map(|it| it.signed_to_fts(prefixes)));
+            [
+                join(ranked.take(RANKED_PHRASES_MAX), " AND "),
+                join(signed.into_iter().take(RANKED_PHRASES_MAX), " OR "),
+            ]
+        });
+        expressions.filter(|expression| !expression.is_empty())
     }
 
-    /// Returns the bytes of `text` that match a phrase which is not excluded, sorted and disjoint.
+    /// Returns the bytes of `text` that match a phrase, sorted and disjoint. An excluded one needs its sign.
     pub(crate) fn matches(&self, text: &str) -> Vec<Range<usize>> {
         let tokens = Tokens::new(text, self.language);
-        let phrases = self.alternatives.iter().flatten().filter(|phrase| !phrase.is_excluded);
+        let phrases = self.alternatives.iter().flatten();
         let mut ranges = Vec::<Range<usize>>::new();
         for (position, first) in tokens.ranges.iter().enumerate() {
             let found = phrases.clone().filter(|phrase| phrase.begins_at(&tokens, position));
@@ -151,7 +174,15 @@ impl Phrase {
         }
     }
 
+    /// Matches the first word where it has a sign.
+    fn signed_to_fts(&self, prefixes: &Prefixes) -> String {
+        format!("\"{}{}\"", prefixes.signed, self.words[0])
+    }
+
     fn begins_at(&self, text: &Tokens, position: usize) -> bool {
+        if self.is_excluded && !text.are_signed[position] {
+            return false;
+        }
         let span = position..position + self.words.len();
         let found = text.words.get(span.clone()).and_then(<[String]>::split_last);
         let Some(((found_last, found_leading), (last, leading))) =
@@ -164,17 +195,8 @@ impl Phrase {
     }
 }
 
-fn join<'a>(
-    phrases: impl Iterator<Item = &'a Phrase>,
-    operator: &str,
-    prefixes: &Prefixes,
-) -> String {
-    Vec::from_iter(phrases.map(|phrase| phrase.to_fts(prefixes))).join(operator)
-}
-
-/// Phones replace the straight quote with those of their language.
-fn is_quote(character: char) -> bool {
-    matches!(character, '"' | '“' | '”' | '„' | '«' | '»')
+fn join(expressions: impl Iterator<Item = String>, operator: &str) -> String {
+    Vec::from_iter(expressions).join(operator)
 }
 
 fn phrases(mut rest: &str, as_you_type: bool, language: Option<Language>) -> Vec<Phrase> {
@@ -187,15 +209,15 @@ fn phrases(mut rest: &str, as_you_type: bool, language: Option<Language>) -> Vec
         if rest.is_empty() {
             return phrases;
         }
-        // The hyphens in `"smart"-phone` and `--force` are no signs.
-        let is_excluded = follows_space && rest.starts_with('-') && !rest.starts_with("--");
+        // The hyphen in `"smart"-phone` is no sign.
+        let is_excluded = follows_space && strip_sign(rest).is_some();
         rest = rest.trim_prefix('-');
         let quoted = rest.strip_prefix(is_quote);
         let unread = quoted.unwrap_or(rest);
         let length = unread.find(|it: char| is_quote(it) || quoted.is_none() && it.is_whitespace());
         let (text, after) = unread.split_at(length.unwrap_or(unread.len()));
         rest = quoted.and(after.strip_prefix(is_quote)).unwrap_or(after);
-        let Tokens { words, stems, ranges } = Tokens::new(text, language);
+        let Tokens { words, stems, ranges, .. } = Tokens::new(text, language);
         let Some(last) = ranges.last() else { continue };
         let is_being_typed = last.end == unread.len();
         phrases.push(Phrase {
@@ -224,22 +246,29 @@ mod tests {
         Some(Language::named("english").unwrap())
     }
 
+    fn prefixes() -> Prefixes {
+        Prefixes { signed: "¬".to_owned(), ..Prefixes::default() }
+    }
+
     #[test]
     fn parses_any_text() {
         for (text, expected) in [
-            (r#"raft "log entry" -paxos"#, r#"("raft" AND "log entry") NOT ("paxos")"#),
+            (
+                r#"raft "log entry" -paxos"#,
+                r#"("raft" AND "log entry") NOT (("paxos" NOT "¬paxos"))"#,
+            ),
             ("a OR b c", r#""a" | "b" AND "c"*"#),
             ("or a or", r#""or" AND "a" AND "or"*"#),
             ("a or or b ", r#""a" | "or" AND "b""#),
             (r#"a "or" NOT b*"#, r#""a" AND "or" AND "not" AND "b""#),
             (r#"e-mail - 東京"a b"#, r#""e mail" AND "東 京" AND "a b"*"#),
-            ("„a b“ -“c d”", r#"("a b") NOT ("c d")"#),
-            ("-a or b.", r#""b""#),
+            ("„a b“ -“c d”", r#"("a b") NOT (("c d" NOT "¬c"))"#),
+            ("-a -c or b.", r#""¬a" AND "¬c" | "b""#),
             (r#"the "smart"-phone, the --force "#, r#""the" AND "smart" AND "phone" AND "force""#),
-            (r#"-a "" ()"#, ""),
+            (r#"- "" ()"#, ""),
         ] {
             let query = Query::parse(text, true, None).unwrap();
-            let expressions = Vec::from_iter(query.match_expressions(&Prefixes::default()));
+            let expressions = Vec::from_iter(query.match_expressions(&prefixes()));
             assert_eq!(expressions.join(" | "), expected, "{text}");
         }
     }
@@ -247,8 +276,11 @@ mod tests {
     #[test]
     fn ranks_by_few_required_phrases() {
         let query = Query::parse("a -b a-1 a-2 a-3 a-4 c or d", false, None).unwrap();
-        let expressions = Vec::from_iter(query.rank_expressions(&Prefixes::default()));
-        assert_eq!(expressions, [r#""a" AND "a 1" AND "a 2" AND "a 3" AND "c""#, r#""d""#]);
+        let expressions = Vec::from_iter(query.rank_expressions(&prefixes()));
+        assert_eq!(
+            expressions,
+            [r#""a" AND "a 1" AND "a 2" AND "a 3" AND "c""#, r#""¬b""#, r#""d""#]
+        );
     }
 
     #[test]
@@ -269,6 +301,7 @@ mod tests {
             ("cafe stra", None, "Café, Cafés, Straße", "Café|Straße"),
             (r#""a b" "b c" -d"#, None, "a, b c d a", "a, b c"),
             ("東京 都", None, "北京と東京都", "東京都"),
+            ("rm -rf", None, "rm -rf, RF", "rm|rf"),
             ("1 2", None, "½", "½"),
             ("compilers runni", english(), "Running, run, compiled", "Running|compiled"),
             (r#""logs entries" "#, english(), "log entry, entry log", "log entry"),

@@ -7,7 +7,7 @@ use unicode_normalization::char::is_combining_mark;
 
 /// Raise this whenever a text gets other words or stems, as by another release of the stemmers. Every index
 /// is then rebuilt.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 #[derive(Debug)]
 pub(crate) struct Word {
@@ -15,6 +15,8 @@ pub(crate) struct Word {
     pub(crate) text: String,
     /// The bytes of the original.
     pub(crate) range: Range<usize>,
+    /// Whether it is the first word after a [sign](strip_sign), as are `rf` and `a` in `rm -rf -"a b"`.
+    pub(crate) is_signed: bool,
 }
 
 /// Returns everything that the words of a text depend on.
@@ -31,8 +33,11 @@ pub(crate) fn words(text: &str) -> Vec<Word> {
 
 /// Like [`words`], without the memory for all of them.
 pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
+    let mut previous_end = 0;
     let mut finish = |word: Option<Word>| {
         let Some(mut word) = word else { return };
+        word.is_signed = ends_with_sign(&text[..word.range.start], previous_end);
+        previous_end = word.range.end;
         if !word.text.is_ascii() {
             // This sorts the marks of each letter.
             word.text = word.text.nfkd().collect();
@@ -51,7 +56,8 @@ pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
                 }
                 is_complete = is_unspaced(character);
                 if character.is_alphanumeric() {
-                    current.get_or_insert(Word { text: String::new(), range: start..end });
+                    let range = start..end;
+                    current.get_or_insert(Word { text: String::new(), range, is_signed: false });
                 }
             }
             if let Some(word) = &mut current {
@@ -66,6 +72,34 @@ pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
         }
     }
     finish(current);
+}
+
+/// Returns the rest of a text that begins with a minus sign. The hyphens in `--force` are none.
+pub(crate) fn strip_sign(text: &str) -> Option<&str> {
+    text.strip_prefix('-').filter(|rest| !rest.starts_with('-'))
+}
+
+/// Phones replace the straight quote with those of their language.
+pub(crate) fn is_quote(character: char) -> bool {
+    matches!(character, '"' | '“' | '”' | '„' | '«' | '»')
+}
+
+/// Returns whether the word that follows `text` has a sign. There is no word from `gap_start` on.
+fn ends_with_sign(text: &str, gap_start: usize) -> bool {
+    // The two words of `½` have no gap.
+    let Some(gap) = text.get(gap_start..) else { return false };
+    let mut pieces = gap.split(char::is_whitespace).peekable();
+    if gap_start > 0 {
+        // This belongs to the previous word, as in `e-mail`.
+        pieces.next();
+    }
+    while let Some(piece) = pieces.next() {
+        let is_last = pieces.peek().is_none();
+        if strip_sign(piece).is_some_and(|rest| is_last || rest.starts_with(is_quote)) {
+            return true;
+        }
+    }
+    false
 }
 
 const SOFT_HYPHEN: char = '\u{ad}';
@@ -92,6 +126,13 @@ fn is_unspaced(character: char) -> bool {
         | '\u{3005}'..='\u{30ff}' | '\u{31f0}'..='\u{31ff}'
         | '\u{3400}'..='\u{9fff}' | '\u{f900}'..='\u{faff}' | '\u{20000}'..='\u{3ffff}'
     )
+}
+
+#[test]
+fn a_sign_follows_a_space_and_precedes_a_word_or_a_quote() {
+    let text = "-a b-c - d --e -(f g) -« h i » \"j\"-k -½";
+    let signed = words(text).into_iter().filter(|word| word.is_signed);
+    assert!(signed.map(|word| word.text).eq(["a", "f", "h", "1"]));
 }
 
 #[test]

@@ -155,7 +155,7 @@ fn find_covered(
     Ok(covered)
 }
 
-/// Returns the score of each of `ids`: the sum of its BM25 for each alternative. Lower is better.
+/// Returns the score of each of `ids`: the sum of its BM25 for each expression. Lower is better.
 fn score(
     scope: Scope<'_>,
     request: &Request,

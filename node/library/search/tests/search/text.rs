@@ -52,6 +52,22 @@ async fn stems_and_html_agree_with_the_highlights() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_sign_excludes_only_the_rows_without_it() -> Result<()> {
+    let titles = ["rm", "rm rf", "rm-rf", "rm - rf", "rm --rf", "rm -rf in a script", "ls -rf"];
+    let cluster = start_with_titles(&titles).await;
+    for search in [PLAIN, ENGLISH.within(0)] {
+        for (text, expected) in
+            [("rm -rf", "[rm] -[rf] in a script|[rm]"), ("-rf", "ls -[rf]|rm -[rf] in a script")]
+        {
+            let hits = search.find(&cluster.store(0), text).await?;
+            let found = hits.iter().map(|hit| marked(hits.highlight(&hit.value.title)));
+            assert_eq!(Vec::from_iter(found).join("|"), expected, "{text}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_pasted_text_finds_its_row() -> Result<()> {
     let paragraph = String::from_iter((0..300).map(|number| format!("the word{number} of ")));
     let thai = "โรงแรมราคาถูกในกรุงเทพ".repeat(20);
@@ -63,6 +79,9 @@ async fn a_pasted_text_finds_its_row() -> Result<()> {
         "To be, or not to be - that is the “question”-mark of git push --force",
         "한국어 제목도 그대로 검색됩니다",
         "البحث عن عنوان طويل باللغة العربية",
+        "Why rm -rf is faster than RF remotes at -40 degrees",
+        "Raft -Paxos, -« Zab » and -\"the rest\" or -東京",
+        "-Werror",
         &paragraph,
         &thai,
     ];
