@@ -18,14 +18,18 @@ pub(crate) struct Column {
     /// Its path is the name of the column in a query.
     pub(crate) field: Field<'static>,
     pub(crate) is_list: bool,
+    /// Whether it has a `?`, which says that every row may lack the field.
+    pub(crate) may_be_absent: bool,
 }
 
 impl Column {
     pub(crate) fn new(declared: &'static str) -> Self {
         let field = Field::new(declared);
-        let list_path = field.path.strip_suffix("[]");
-        let field = Field { path: list_path.unwrap_or(field.path), ..field };
-        Self { declared, field, is_list: list_path.is_some() }
+        let may_be_absent = field.path.ends_with('?');
+        let path = field.path.trim_suffix('?');
+        let is_list = path.ends_with("[]");
+        let field = Field { path: path.trim_suffix("[]"), ..field };
+        Self { declared, field, is_list, may_be_absent }
     }
 
     /// Fails if the column cannot match `T`.
@@ -38,6 +42,11 @@ impl Column {
             ));
         }
         check_column::<T>(self.field, self.is_list)
+    }
+
+    /// Returns whether only the stored rows can show that the name of the field is right.
+    pub(crate) fn is_unconfirmed<T: DeserializeOwned>(self) -> bool {
+        !self.may_be_absent && !self.shape::<T>().is_ok_and(|shape| shape.is_found)
     }
 
     /// Returns the term of a JSON value, or the reason why it has none.
@@ -81,6 +90,7 @@ fn every_row_has_a_term() {
         ("a", r#"{"a":1.5}"#, INVALID),
         ("a::time", r#"{"a":"soon"}"#, INVALID),
         ("a.b[]::lower", r#"{"a":{"b":["Y", "x",null,"y"]}}"#, "sx\0 sy\0"),
+        ("a[]?::lower", r#"{"a":["X"]}"#, "sx\0"),
         ("a[]", r#"{"a":[]}"#, NULL),
         ("a[]", r#"{"a":null}"#, NULL),
         ("a[]", r#"{"a":"x"}"#, INVALID),

@@ -216,13 +216,34 @@ fn find_column(definition: &Definition, name: &str) -> Result<(u8, Column)> {
     })
 }
 
-/// Returns the error for a value of a type that no row has in `column`, although some have another.
-pub(crate) fn wrong_type(column: Column, part_type: PartType) -> Error {
-    let reason = format!(
-        "is compared with {}, but its rows have none. Correct the type, or give the column a cast",
-        describe(part_type)
-    );
-    invalid(column, &reason)
+/// A mistake in the use of a column that only the stored rows reveal.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Mismatch {
+    /// No row of the table has the field, not even as null.
+    Absent,
+    /// No row of the scope has a value of this type, although some have another.
+    WrongType(PartType),
+}
+
+impl Mismatch {
+    pub(crate) fn to_error(self, column: Column) -> Error {
+        let reason = match self {
+            Self::Absent => {
+                let list = if column.is_list { "[]" } else { "" };
+                format!(
+                    "is in no row of the table. Correct its name. If every row may lack it, \
+                     declare it as \"{}{list}?\", followed by any cast",
+                    column.field.path
+                )
+            }
+            Self::WrongType(part_type) => format!(
+                "is compared with {}, but its rows have none. Correct the type, or give the column \
+                 a cast",
+                describe(part_type)
+            ),
+        };
+        invalid(column, &reason)
+    }
 }
 
 fn describe(part_type: PartType) -> &'static str {

@@ -211,13 +211,29 @@ impl<'a, T: DeserializeOwned + Send + 'a, K: Name> Find<'a, T, K> {
         }
         let parse = |text: String| Query::parse(&text, self.as_you_type, definition.language());
         let query = self.text.map(parse).transpose()?;
-        let conditions = self.conditions.into_iter().collect::<Result<_>>()?;
+        let conditions = self.conditions.into_iter().collect::<Result<Vec<_>>>()?;
         let orders = self.orders.into_iter().collect::<Result<_>>()?;
         let sorting = complete_orders(orders, query.is_some(), self.is_reverse);
         let Place { after, rows } = sorting.place(&definition, &self.cursor)?;
         let offset = self.offset.saturating_add(rows);
-        let request =
-            Request { definition, scope, query, conditions, sorting, after, offset, limit };
+        let is_used = |position| {
+            conditions.iter().any(|condition| condition.position == position)
+                || sorting.orders.iter().any(|order| order.position == position)
+        };
+        let used = definition.columns().filter(|(position, _)| is_used(*position));
+        let unconfirmed = used.filter(|(_, column)| column.is_unconfirmed::<T>());
+        let unconfirmed_positions = unconfirmed.map(|(position, _)| position).collect();
+        let request = Request {
+            definition,
+            scope,
+            query,
+            conditions,
+            unconfirmed_positions,
+            sorting,
+            after,
+            offset,
+            limit,
+        };
         run(&self.store, request, &self.filters).await
     }
 }

@@ -16,7 +16,6 @@ use rusqlite::ErrorCode;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
-use crate::condition::wrong_type;
 use crate::file::select::{Request, Selected, select};
 use crate::hits::Hits;
 use crate::indexer::{Indexer, Progress};
@@ -152,10 +151,10 @@ async fn select_names(
         }
         unavailable("cannot be read").with_cause(error)
     })?;
-    if let Some((position, part_type)) = selected.wrong_type
+    if let Some((position, mismatch)) = selected.mismatch
         && let Some(column) = request.definition.column(position)
     {
-        return Err(wrong_type(column, part_type));
+        return Err(mismatch.to_error(column));
     }
     // The file has the later revision if the indexer has committed meanwhile.
     Ok((Selected { revision: selected.revision.max(reached), ..selected }, readers))

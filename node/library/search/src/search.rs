@@ -80,6 +80,9 @@ impl<T, K, S> Search<T, K, S> {
     ///
     /// They have the types and casts of the fields of an `Index`, as in `"created::time"`. A list of such
     /// values is written `"tags[]"` or `"tags[]::lower"`. A request names only the field: `"tags"`.
+    ///
+    /// If `T` hides its fields, as do `serde_json::Value` and `#[serde(flatten)]`, a request fails if it uses a
+    /// column that no row has. Write `"deleted?"` or `"due?::time"` for a field that every row may lack.
     pub const fn columns(mut self, columns: &'static [&'static str]) -> Self {
         self.columns = columns;
         self
@@ -130,7 +133,7 @@ impl<T, K> Search<T, K> {
     /// # Errors
     /// | Code | Cause |
     /// |---|---|
-    /// | `InvalidParameter` | A column is not declared, or a value is not of its type; the text has over 8,192 bytes, 1,024 words, or 100 occurrences of one word; or the page needs over 100,000 rows |
+    /// | `InvalidParameter` | A column is not declared or is in no row, or a value is not of its type; the text has over 8,192 bytes, 1,024 words, or 100 occurrences of one word; or the page needs over 100,000 rows |
     /// | `ResultTooLarge` | The rows of the page have over 64 MiB, or do not fit in the memory of a small node |
     /// | `Overloaded` | The index took over a second, or other searches kept it busy for the request timeout |
     /// | `IndexUnavailable` | This node's index is being built, lags beyond the request timeout, or has failed; or a default cannot be stored |

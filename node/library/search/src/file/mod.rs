@@ -8,6 +8,7 @@
 //! | `meta` | What the file was made from, and its revision |
 //! | `scopes` | An ID for each scope |
 //! | `rows` | The [terms](StoredRow) of each row. Its ID is that of its scope, and 32 bits for the row |
+//! | `columns` | For each column, the number of rows that have its field |
 //! | `postings` | For each term in each column of each scope, a [bitmap](ids) of the rows that have it |
 //! | `words` | The FTS5 index of the fields with text, if there are any |
 
@@ -33,7 +34,7 @@ use crate::file::write::Batch;
 use crate::words;
 
 /// Raise this whenever the tables change. Every index is then rebuilt.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 const FILE_NAME: &str = "index.sqlite";
 /// Growth of the write-ahead log at which the writer waits for the readers, in order to empty it. SQLite
 /// does so only when there are none.
@@ -53,18 +54,29 @@ struct StoredRow {
     id: i64,
     /// See [`Definition::text_hash`].
     text_hash: [u8; 16],
+    /// A bit for the position of each column whose field the row has, even if that is null.
+    present: i64,
     /// For each position, the terms with separators between them. The first is the name.
     terms: Vec<Vec<u8>>,
 }
 
 impl StoredRow {
     fn read(row: &rusqlite::Row<'_>) -> rusqlite::Result<Self> {
-        let terms = (2..row.as_ref().column_count()).map(|index| row.get(index));
+        let terms = (3..row.as_ref().column_count()).map(|index| row.get(index));
         Ok(Self {
             id: row.get(0)?,
             text_hash: row.get(1)?,
+            present: row.get(2)?,
             terms: terms.collect::<Result<_, _>>()?,
         })
+    }
+
+    /// Adds `change` to the count of each column whose field this row has.
+    fn count_fields(&self, counts: &mut BTreeMap<u8, i64>, change: i64) {
+        let positions = (NAME_POSITION..EVERY_ROW_POSITION).take(self.terms.len());
+        for position in positions.filter(|position| self.present & (1 << position) != 0) {
+            *counts.entry(position).or_default() += change;
+        }
     }
 
     /// Returns the position and the term of each posting that has this row.
@@ -154,7 +166,8 @@ impl Writer {
             "BEGIN;
              CREATE TABLE meta (mark TEXT NOT NULL, revision INTEGER);
              CREATE TABLE scopes (id INTEGER PRIMARY KEY, value TEXT NOT NULL UNIQUE);
-             CREATE TABLE rows (id INTEGER PRIMARY KEY, text_hash, {}, UNIQUE (terms0));
+             CREATE TABLE rows (id INTEGER PRIMARY KEY, text_hash, present, {}, UNIQUE (terms0));
+             CREATE TABLE columns (position INTEGER PRIMARY KEY, row_count);
              CREATE TABLE postings (
                  scope_id, position, term, block, ids, PRIMARY KEY (scope_id, position, term, block)
              ) WITHOUT ROWID;",
@@ -253,19 +266,24 @@ pub(crate) fn verify(connection: &Connection) -> anyhow::Result<()> {
         transaction.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
     ensure!(result == "ok", "its file is damaged: {result}");
     ensure!(
-        postings_match_rows(&transaction)?,
+        columns_match_rows(&transaction)?,
         "its file is damaged: a column differs from its rows"
     );
     Ok(())
 }
 
-/// Both tables must have the same triples of a row, a position and a term, whose hashes then cancel out.
-fn postings_match_rows(connection: &Connection) -> rusqlite::Result<bool> {
+/// `rows` and `postings` must have the same triples of a row, a position and a term, whose hashes then cancel
+/// out. So must the counts in `columns`.
+fn columns_match_rows(connection: &Connection) -> rusqlite::Result<bool> {
+    let mut counts = connection.prepare("SELECT * FROM columns")?;
+    let counts = counts.query_map([], |row| <(u8, i64)>::try_from(row))?;
+    let mut counts = counts.collect::<Result<BTreeMap<_, _>, _>>()?;
     let hasher = RandomState::new();
     let mut difference = 0;
     let mut toggle = |triple: (i64, u8, &[u8])| difference ^= hasher.hash_one(triple);
     for row in connection.prepare("SELECT * FROM rows")?.query_map([], StoredRow::read)? {
         let row = row?;
+        row.count_fields(&mut counts, -1);
         row.postings().for_each(|(position, term)| toggle((row.id, position, term)));
     }
     let mut postings = connection.prepare("SELECT * FROM postings")?;
@@ -277,7 +295,12 @@ fn postings_match_rows(connection: &Connection) -> rusqlite::Result<bool> {
         let block = Block { number: posting.get(3)?, encoded: posting.get_ref(4)?.as_blob()? };
         block.ids().for_each(|id| toggle((row_id(scope_id, id), position, term)));
     }
-    Ok(difference == 0)
+    Ok(difference == 0 && counts.values().all(|count| *count == 0))
+}
+
+fn count_rows_with_field(connection: &Connection, position: u8) -> rusqlite::Result<i64> {
+    let sql = "SELECT row_count FROM columns WHERE position = ?";
+    Ok(connection.query_row(sql, [position], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
 fn find_scope(connection: &Connection, scope: &str) -> rusqlite::Result<Option<i64>> {
@@ -364,16 +387,18 @@ fn a_used_connection_tells_later_writes_from_damage() {
 }
 
 #[test]
-fn a_changed_posting_is_damage() {
+fn a_changed_posting_or_count_is_damage() {
     let directory = tempfile::tempdir().unwrap();
     let definition = Definition { columns: &["tags[]"], ..Definition::default() };
     let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
     writer.write(&[("a".into(), Some(r#"{"tags":[1,2]}"#.into()))]).unwrap();
     writer.commit(Some(1)).unwrap();
     verify(&writer.connection).unwrap();
-    writer
-        .connection
-        .execute_batch("UPDATE postings SET ids = x'0003' WHERE position = 1")
-        .unwrap();
-    assert!(verify(&writer.connection).unwrap_err().to_string().contains("a column differs"));
+    for damage in [
+        "UPDATE columns SET row_count = 0",
+        "UPDATE columns SET row_count = 1; UPDATE postings SET ids = x'0003' WHERE position = 1",
+    ] {
+        writer.connection.execute_batch(damage).unwrap();
+        assert!(verify(&writer.connection).unwrap_err().to_string().contains("a column differs"));
+    }
 }

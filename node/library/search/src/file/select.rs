@@ -9,16 +9,18 @@
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-use hearthdb_model::index::PartType;
 use rusqlite::Connection;
 use serde_json::Value;
 
 use super::ids::IdSet;
 use super::pager::Pager;
 use super::scope::{LOOKUP_STEPS, Scope};
-use super::{EVERY_ROW_POSITION, find_scope, read_revision, row_id, split_row_id, split_terms};
+use super::{
+    EVERY_ROW_POSITION, count_rows_with_field, find_scope, read_revision, row_id, split_row_id,
+    split_terms,
+};
 use crate::column::INVALID;
-use crate::condition::{Condition, TermRange, all_terms, terms_of_type};
+use crate::condition::{Condition, Mismatch, TermRange, all_terms, terms_of_type};
 use crate::cursor::Sorting;
 use crate::definition::{Definition, Prefixes};
 use crate::query::Query;
@@ -33,6 +35,8 @@ pub(crate) struct Request {
     pub(crate) scope: String,
     pub(crate) query: Option<Query>,
     pub(crate) conditions: Vec<Condition>,
+    /// The columns of the conditions and orders that some row must have.
+    pub(crate) unconfirmed_positions: Vec<u8>,
     pub(crate) sorting: Sorting,
     /// The page follows a row with these terms, one for each order.
     pub(crate) after: Option<Vec<Vec<u8>>>,
@@ -48,8 +52,8 @@ pub(crate) struct Selected {
     pub(crate) names: Vec<Vec<u8>>,
     /// The number of rows on all pages.
     pub(crate) total: u64,
-    /// A position, and a type that the request expects there in vain. Nothing is selected then.
-    pub(crate) wrong_type: Option<(u8, PartType)>,
+    /// The position of a column that the request uses wrongly. Nothing is selected then.
+    pub(crate) mismatch: Option<(u8, Mismatch)>,
 }
 
 pub(crate) fn select(connection: &mut Connection, request: &Request) -> rusqlite::Result<Selected> {
@@ -62,8 +66,8 @@ pub(crate) fn select(connection: &mut Connection, request: &Request) -> rusqlite
     let empty = Selected { revision: read_revision(&transaction)?, ..Selected::default() };
     let Some(id) = find_scope(&transaction, &request.scope)? else { return Ok(empty) };
     let scope = Scope { connection: &transaction, id };
-    if let wrong_type @ Some(_) = find_wrong_type(scope, &request.conditions)? {
-        return Ok(Selected { wrong_type, ..empty });
+    if let mismatch @ Some(_) = find_mismatch(scope, request)? {
+        return Ok(Selected { mismatch, ..empty });
     }
 
     let mut ids = IdSet::default();
@@ -95,19 +99,20 @@ pub(crate) fn select(connection: &mut Connection, request: &Request) -> rusqlite
     Ok(Selected { names: pager.into_names(), total: total as u64, ..empty })
 }
 
-/// Finds a condition on a column that has values, but none of the condition's type.
-fn find_wrong_type(
-    scope: Scope<'_>,
-    conditions: &[Condition],
-) -> rusqlite::Result<Option<(u8, PartType)>> {
-    for &Condition { position, ref unchecked_types, .. } in conditions {
+fn find_mismatch(scope: Scope<'_>, request: &Request) -> rusqlite::Result<Option<(u8, Mismatch)>> {
+    for &position in &request.unconfirmed_positions {
+        if count_rows_with_field(scope.connection, position)? == 0 {
+            return Ok(Some((position, Mismatch::Absent)));
+        }
+    }
+    for &Condition { position, ref unchecked_types, .. } in &request.conditions {
         let has_any = |terms: TermRange| {
             let scan = scope.scan(position, &terms, false, |_, _| Ok(ControlFlow::Break(())));
             scan.map(|is_complete| !is_complete)
         };
         for &part_type in unchecked_types {
             if !has_any(terms_of_type(part_type))? && has_any(INVALID.into()..all_terms().end)? {
-                return Ok(Some((position, part_type)));
+                return Ok(Some((position, Mismatch::WrongType(part_type))));
             }
         }
     }

@@ -14,7 +14,7 @@ use super::{
     IndexSize, SKIPPED_SCOPE_ID, StoredRow, TERM_SEPARATOR, field_names, find_scope, row_id,
     split_row_id, term_names,
 };
-use crate::column::INVALID;
+use crate::column::{INVALID, NULL};
 use crate::definition::Definition;
 
 /// Maximum number of skipped rows that are logged, and of invalid values.
@@ -36,6 +36,8 @@ pub(super) struct Batch<'a> {
     delete_row: Statement<'a>,
     /// The IDs that enter or leave each posting.
     toggled_ids: BTreeMap<PostingKey, Vec<u32>>,
+    /// For each position, the change in the number of rows that have its field.
+    field_counts: BTreeMap<u8, i64>,
     deleted_texts: Vec<i64>,
     inserted_texts: Vec<(i64, Vec<String>)>,
     vacated_scopes: Vec<i64>,
@@ -55,7 +57,7 @@ impl<'a> Batch<'a> {
             find_row: prepare("SELECT * FROM rows WHERE terms0 = ?")?,
             find_last_id: prepare("SELECT id FROM rows WHERE id <= ? ORDER BY id DESC LIMIT 1")?,
             put_row: prepare(&format!(
-                "REPLACE INTO rows (id, text_hash, {terms}) VALUES (?, ?, ?{values})"
+                "REPLACE INTO rows (id, present, text_hash, {terms}) VALUES (?, ?, ?, ?{values})"
             ))?,
             delete_row: prepare("DELETE FROM rows WHERE id = ?")?,
             connection,
@@ -64,6 +66,7 @@ impl<'a> Batch<'a> {
             invalid_values,
             scope_ids: BTreeMap::new(),
             toggled_ids: BTreeMap::new(),
+            field_counts: BTreeMap::new(),
             deleted_texts: Vec::new(),
             inserted_texts: Vec::new(),
             vacated_scopes: Vec::new(),
@@ -88,18 +91,20 @@ impl<'a> Batch<'a> {
             Some(old) => old.id,
             None => self.add(key, scope_id, value.is_some())?,
         };
-        let text_hash = self.definition.text_hash(json);
-        let new = StoredRow { id, text_hash, terms: self.terms(name, key, json) };
+        let new = self.stored_row(id, name, key, json);
         if old.as_ref() == Some(&new) {
             return Ok(());
         }
 
         let blobs = iter::once(new.text_hash.to_vec()).chain(new.terms.iter().cloned());
-        let values = iter::once(id.into()).chain(blobs.map(SqlValue::Blob));
+        let values = [id.into(), new.present.into()].into_iter().chain(blobs.map(SqlValue::Blob));
         self.put_row.execute(params_from_iter(values))?;
-        old.iter().chain([&new]).for_each(|row| self.toggle(row));
+        for (row, change) in old.iter().map(|old| (old, -1)).chain([(&new, 1)]) {
+            self.toggle(row);
+            row.count_fields(&mut self.field_counts, change);
+        }
         if let Some(value) = value.filter(|_| scope_id != SKIPPED_SCOPE_ID)
-            && old.as_ref().is_none_or(|old| old.text_hash != text_hash)
+            && old.as_ref().is_none_or(|old| old.text_hash != new.text_hash)
         {
             self.replace_text(id, old.is_some(), &value);
         }
@@ -147,6 +152,7 @@ impl<'a> Batch<'a> {
     fn remove(&mut self, row: &StoredRow) -> anyhow::Result<()> {
         self.delete_row.execute([row.id])?;
         self.toggle(row);
+        row.count_fields(&mut self.field_counts, -1);
         self.size.rows -= 1;
         match split_row_id(row.id).0 {
             SKIPPED_SCOPE_ID => self.size.skipped_rows -= 1,
@@ -158,11 +164,12 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Returns [`StoredRow::terms`].
-    fn terms(&mut self, name: &[u8], key: &Key, json: &[u8]) -> Vec<Vec<u8>> {
+    fn stored_row(&mut self, id: i64, name: &[u8], key: &Key, json: &[u8]) -> StoredRow {
         let mut all = vec![name.to_vec()];
-        for (_, column) in self.definition.columns() {
+        let mut present = 0;
+        for (position, column) in self.definition.columns() {
             let terms = column.terms(json);
+            present |= i64::from(terms != [NULL] || column.field.value(json).is_ok()) << position;
             if *self.invalid_values < LOGGED_ROWS_MAX && terms.iter().any(|term| term == INVALID) {
                 *self.invalid_values += 1;
                 let column = column.declared;
@@ -170,7 +177,7 @@ impl<'a> Batch<'a> {
             }
             all.push(Vec::from_iter(terms.iter().map(String::as_bytes)).join(&TERM_SEPARATOR));
         }
-        all
+        StoredRow { id, text_hash: self.definition.text_hash(json), present, terms: all }
     }
 
     fn warn(&self, key: &Key, message: &str) {
@@ -197,6 +204,7 @@ impl<'a> Batch<'a> {
 
     pub(super) fn finish(mut self) -> rusqlite::Result<()> {
         self.write_postings()?;
+        self.write_field_counts()?;
         if !self.definition.fields.is_empty() {
             self.write_texts()?;
         }
@@ -226,6 +234,17 @@ impl<'a> Batch<'a> {
             } else {
                 put.execute(params![scope_id, position, term, number, new])?;
             }
+        }
+        Ok(())
+    }
+
+    fn write_field_counts(&self) -> rusqlite::Result<()> {
+        let mut add = self.connection.prepare(
+            "INSERT INTO columns VALUES (?1, ?2)
+             ON CONFLICT (position) DO UPDATE SET row_count = row_count + ?2",
+        )?;
+        for (position, change) in self.field_counts.iter().filter(|(_, change)| **change != 0) {
+            add.execute((position, change))?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use hearth::{App, Code, Result, Table};
 use hearthdb_search::{Find, Hits, Search};
 use hearthdb_testkit::seed;
 use rand::RngExt;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::list_matcher::{check_lists, with_random_columns};
@@ -103,6 +104,47 @@ async fn rows_without_a_type_or_text_are_listed() -> Result<()> {
     assert_eq!(found(list().not_equal("level", 4).reverse()).await, [3, 1]);
     assert_fails(list().equal("level", "3").await, Code::InvalidParameter, "its rows have none");
     assert_fails(list().matching("a").await, Code::Internal, "has no text");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_hidden_field_that_no_row_has_is_an_error() -> Result<()> {
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Flattened {
+        #[serde(flatten)]
+        note: Note,
+    }
+    const JSON: Table<Value, u64> = Table::new("notes/");
+    const FLATTENED: Search<Flattened, u64> =
+        Search::new(Table::new("notes/"), &[]).columns(&["stauts", "priority"]);
+    const UNTYPED: Search<Value, u64, u64> =
+        Search::new(JSON, &[]).scoped_by("user").columns(&["label::lower", "deleted?"]);
+    let app = || {
+        let app = declare(App::new("test", "0"), FLATTENED);
+        hearth::unstable::with_search(app, UNTYPED.declaration())
+    };
+    let cluster = Cluster::start_with(1, app, config()).await.unwrap();
+    let store = cluster.store(0);
+    let list = || FLATTENED.list(&store);
+    let labelled = || UNTYPED.within(1).list(&store).equal("label", "a");
+    assert!(labelled().await?.is_empty());
+
+    store.put(NOTES.key(1), &note(1, "a")).await?;
+    for request in
+        [list().equal("stauts", "Open"), list().is_null("stauts"), list().order_by("stauts")]
+    {
+        assert_fails(request.await, Code::InvalidParameter, r#""stauts" is in no row"#);
+    }
+    assert!(list().equal("priority", 1).await?.is_empty());
+    assert_eq!(names(&UNTYPED.within(1).list(&store).is_null("deleted").await?), [1]);
+
+    // A row of any scope confirms the name, for as long as it has the field.
+    let mut with_label = json!(note(2, "b"));
+    with_label["label"] = json!("A");
+    store.put(JSON.key(2), &with_label).await?;
+    assert!(labelled().await?.is_empty());
+    store.delete(JSON.key(2)).await?;
+    assert_fails(labelled().await, Code::InvalidParameter, r#"declare it as "label?""#);
     Ok(())
 }
 

@@ -204,6 +204,8 @@ pub struct ColumnShape {
     pub part_type: Option<PartType>,
     /// The only values of an enum. Empty for any other type.
     pub variants: &'static [&'static str],
+    /// Whether the type shows that it has the field. A map or a struct with `flatten` accepts any name.
+    pub is_found: bool,
 }
 
 /// Fails unless `T` has `field`, and its value can be indexed. Of a list, that concerns the elements.
@@ -216,6 +218,7 @@ pub fn check_column<T: DeserializeOwned>(
     let describe = |reason: &str| describe_field::<T>(path, reason);
     let names = Vec::from_iter(field.names());
     let whole = probe::<T>(&names);
+    let is_found = whole.is_found;
     let stored = match (&whole.kind, is_list) {
         (Kind::Other(LIST), false) => {
             return Err(describe(&format!("is an array. Write \"{path}[]\"")));
@@ -236,7 +239,7 @@ pub fn check_column<T: DeserializeOwned>(
         (None, Kind::Scalar(BOOLEAN)) => Some(PartType::Boolean),
         (None, _) => None,
     };
-    Ok(ColumnShape { part_type, variants: stored.variants })
+    Ok(ColumnShape { part_type, variants: stored.variants, is_found })
 }
 
 fn describe_field<T>(path: &str, reason: &str) -> String {
