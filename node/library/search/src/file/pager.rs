@@ -15,6 +15,11 @@ use super::scope::{LOOKUP_STEPS, Lookup, Scope};
 use super::select::Request;
 use crate::condition::{Order, TermRange, all_terms, only};
 
+/// Memory for the terms of one sort. Beyond it, the rows are walked, which keeps only their IDs.
+const SORT_BYTES_MAX: usize = 8 << 20;
+/// The memory of a term besides its bytes: its `Vec`, and its share of the row's and of the allocator's.
+const TERM_OVERHEAD_BYTES: usize = 64;
+
 pub(super) struct Pager<'a> {
     scope: Scope<'a>,
     scope_rows: usize,
@@ -51,10 +56,8 @@ impl<'a> Pager<'a> {
 
     pub(super) fn append_all(&mut self, ids: &IdSet) -> rusqlite::Result<()> {
         let level = Level { depth: 0, after: self.request.after.as_deref() };
-        match self.is_sorting_faster(ids.len()) {
-            true => self.sort(ids.iter(), level),
-            false => self.walk(ids, level),
-        }
+        let is_sorted = self.is_sorting_faster(ids.len()) && self.try_sort(ids.iter(), level)?;
+        if is_sorted { Ok(()) } else { self.walk(ids, level) }
     }
 
     /// Appends rows in the order of their scores.
@@ -87,8 +90,8 @@ impl<'a> Pager<'a> {
         if level.after.is_none() && ids.len() <= self.to_skip {
             self.to_skip -= ids.len();
             Ok(())
-        } else if self.is_sorting_faster(ids.len()) {
-            self.sort(ids.iter().copied(), level)
+        } else if self.is_sorting_faster(ids.len()) && self.try_sort(ids.iter().copied(), level)? {
+            Ok(())
         } else if level.depth < self.request.sorting.orders.len() {
             self.walk(&ids.iter().copied().collect(), level)
         } else {
@@ -97,16 +100,30 @@ impl<'a> Pager<'a> {
         }
     }
 
-    fn sort(&mut self, ids: impl Iterator<Item = u32>, level: Level<'a>) -> rusqlite::Result<()> {
+    /// Returns `false`, and appends nothing, if the terms take too much memory. Those of one row never do.
+    fn try_sort(
+        &mut self,
+        ids: impl Iterator<Item = u32>,
+        level: Level<'a>,
+    ) -> rusqlite::Result<bool> {
         let orders = &self.request.sorting.orders;
-        let mut rows = ids.map(|id| self.lookup.terms(id)).collect::<Result<Vec<_>, _>>()?;
+        let mut rows = Vec::new();
+        let mut bytes = 0;
+        for id in ids {
+            if bytes > SORT_BYTES_MAX {
+                return Ok(false);
+            }
+            let terms = self.lookup.terms(id)?;
+            bytes += terms.iter().map(|term| term.len() + TERM_OVERHEAD_BYTES).sum::<usize>();
+            rows.push(terms);
+        }
         rows.retain(|terms| level.after.is_none_or(|after| compare(orders, terms, after).is_gt()));
         rows.sort_unstable_by(|a, b| compare(orders, a, b));
         let skipped = self.to_skip.min(rows.len());
         self.to_skip -= skipped;
         let page = rows.into_iter().skip(skipped).take(self.rows_wanted());
         self.names.extend(page.filter_map(|mut terms| terms.pop()));
-        Ok(())
+        Ok(true)
     }
 
     fn walk(&mut self, ids: &IdSet, level: Level<'a>) -> rusqlite::Result<()> {

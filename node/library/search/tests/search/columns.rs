@@ -35,6 +35,23 @@ async fn lists_of_a_large_table_agree_with_the_matcher() {
 }
 
 #[tokio::test]
+async fn rows_that_are_too_large_to_sort_in_memory_keep_their_order() -> Result<()> {
+    const LISTING: Search<Note, u64> = Search::new(NOTES, &[]).columns(&["title", "user"]);
+    let app = || declare(App::new("test", "0"), LISTING);
+    let cluster = Cluster::start_with(1, app, config()).await.unwrap();
+    let store = cluster.store(0);
+    // With so many other rows, a sort is the first choice.
+    put_all(&store, (100..1000).map(|id| (id, note(0, ""))).collect()).await;
+    for id in 0..40 {
+        let title = if id == 7 { "a" } else { "b" }.repeat(256 << 10);
+        store.put(NOTES.key(id), &note(1, &title)).await?;
+    }
+    let list = || LISTING.list(&store).equal("user", 1).order_by("-title");
+    assert_eq!(names(&list().offset(36).await?), [2, 1, 0, 7]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_wrong_column_or_value_is_an_error() {
     let cluster = start(1).await;
     let list = || TEXT.list(&cluster.store(0));
