@@ -23,6 +23,9 @@ use crate::readers::Readers;
 
 /// Maximum number of rows that a search reads: those of its page, and those that a closure sees.
 const READ_ROWS_MAX: usize = 100_000;
+/// The number of rows beyond the page that a filter first sees, and the factor by which their number grows.
+const FILTER_FIRST_ROWS: usize = 1000;
+const FILTER_GROWTH: usize = 10;
 /// Maximum size of the values that it returns, as for the reads of a transaction.
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,9 +35,32 @@ pub(crate) type Filter<'a, T> = Box<dyn Fn(&T) -> bool + Send + Sync + 'a>;
 /// Returns a page, and the number of rows on all pages if there are no `filters`.
 pub(crate) async fn run<T: DeserializeOwned, K: Name>(
     store: &Store,
-    mut request: Request,
+    request: Request,
     filters: &[Filter<'_, T>],
 ) -> Result<(Hits<T, K>, u64)> {
+    let mut rows = request.limit;
+    if !filters.is_empty() {
+        rows = rows.saturating_add(request.offset).saturating_add(FILTER_FIRST_ROWS);
+    }
+    // Putting all rows in order takes long, and most filters fill their page early. Each attempt starts
+    // over, so that the page comes from one revision.
+    loop {
+        rows = rows.min(READ_ROWS_MAX);
+        match try_page(store, request.clone(), filters, rows).await? {
+            Some(page) => return Ok(page),
+            None if rows == READ_ROWS_MAX => return Err(too_many_rows(!filters.is_empty())),
+            None => rows *= FILTER_GROWTH,
+        }
+    }
+}
+
+/// Returns `None` if the page needs more than `rows_max` rows to be read.
+async fn try_page<T: DeserializeOwned, K: Name>(
+    store: &Store,
+    mut request: Request,
+    filters: &[Filter<'_, T>],
+    rows_max: usize,
+) -> Result<Option<(Hits<T, K>, u64)>> {
     let backend: &dyn Any = &**store.backend()?;
     let local = backend.downcast_ref::<LocalStore>().ok_or_else(|| {
         misuse("a search needs the store of a node, but this is a remote one. Call a route".into())
@@ -50,11 +76,7 @@ pub(crate) async fn run<T: DeserializeOwned, K: Name>(
     let mut to_skip = if filters.is_empty() { 0 } else { offset };
     request.offset -= to_skip;
     // One more name tells whether another page follows.
-    request.limit = match limit {
-        0 => 0,
-        _ if filters.is_empty() => limit.min(READ_ROWS_MAX) + 1,
-        _ => READ_ROWS_MAX + 1,
-    };
+    request.limit = if limit == 0 { 0 } else { rows_max + 1 };
     let request = Arc::new(request);
     let (Selected { revision, names, total, .. }, readers) =
         select_names(&caller, &request, required).await?;
@@ -68,8 +90,8 @@ pub(crate) async fn run<T: DeserializeOwned, K: Name>(
     let mut memory = store.backend()?.list_memory();
     let name_count = names.len();
     for (position, name) in names.into_iter().enumerate() {
-        if position == READ_ROWS_MAX {
-            return Err(too_many_rows(!filters.is_empty()));
+        if position == rows_max {
+            return Ok(None);
         }
         let stored = match str::from_utf8(&name) {
             Ok(name) => {
@@ -108,7 +130,7 @@ pub(crate) async fn run<T: DeserializeOwned, K: Name>(
         }
         tokio::task::consume_budget().await;
     }
-    Ok((hits, total))
+    Ok(Some((hits, total)))
 }
 
 fn too_many_rows(has_filter: bool) -> Error {
@@ -163,11 +185,16 @@ async fn select_names(
 /// A visitor might be able to cause any other error, and must not cause a build.
 fn is_damage(error: &rusqlite::Error) -> bool {
     use ErrorCode::{DatabaseCorrupt, NotADatabase, SystemIoFailure};
-    matches!(error, rusqlite::Error::QueryReturnedNoRows)
-        || matches!(
-            error.sqlite_error_code(),
-            Some(DatabaseCorrupt | NotADatabase | SystemIoFailure)
-        )
+    use rusqlite::Error::{
+        FromSqlConversionFailure, IntegralValueOutOfRange, InvalidColumnType, QueryReturnedNoRows,
+    };
+    matches!(
+        error,
+        QueryReturnedNoRows
+            | InvalidColumnType(..)
+            | IntegralValueOutOfRange(..)
+            | FromSqlConversionFailure(..)
+    ) || matches!(error.sqlite_error_code(), Some(DatabaseCorrupt | NotADatabase | SystemIoFailure))
 }
 
 /// Returns the readers, and a revision from `required` on that has the same rows as their latest commit.

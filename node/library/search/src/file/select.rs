@@ -28,7 +28,7 @@ use crate::query::Query;
 /// The weight of the first field in BM25. The others have 1.
 const FIRST_FIELD_WEIGHT: u32 = 4;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Request {
     pub(crate) definition: Definition,
     /// See [`Definition::scope`].

@@ -180,6 +180,13 @@ async fn damage_while_the_node_runs_shows_no_row_of_another_scope() {
     });
     assert_eq!(find(2).await.unwrap_err().code(), Code::IndexUnavailable);
     wait_until("the build", async || find(1).await.is_ok_and(|hits| hits.len() == 1)).await;
+
+    machine.change_files(|file| {
+        let connection = rusqlite::Connection::open(file).unwrap();
+        connection.execute("UPDATE postings SET ids = 7", []).unwrap();
+    });
+    assert_eq!(find(1).await.unwrap_err().code(), Code::IndexUnavailable);
+    wait_until("the next build", async || find(1).await.is_ok_and(|hits| hits.len() == 1)).await;
     node.shutdown().await.unwrap();
 }
 

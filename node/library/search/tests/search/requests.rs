@@ -1,5 +1,6 @@
 //! The options, limits and errors of a search, and invalid declarations.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use axum::Router;
@@ -75,6 +76,9 @@ async fn a_few_rows_are_found_behind_many_better_matches() -> Result<()> {
     for find in [find().equal("status", Status::Late), by_closure, find().offset(10_500)] {
         assert!(find.await?.iter().map(|hit| hit.name).eq(0..3));
     }
+    let seen = AtomicUsize::new(0);
+    let early = find().filter(|_| seen.fetch_add(1, Ordering::Relaxed) >= 5).limit(2).await?;
+    assert!(early.iter().map(|hit| hit.name).eq([8, 9]) && early.next_cursor().is_some());
     let (hits, total) = find().offset(usize::MAX).with_total().await?;
     assert_eq!((hits.len(), total), (0, 10_503));
     Ok(())
