@@ -14,6 +14,8 @@ from services import AGE_NAMES, BODY_BYTES, TOPICS, USERS
 APPLICATION_ROUTES = ["get", "insert", "page", "transfer", "hot"]
 WARM_UP_SECONDS = 0.5
 MIB = 1 << 20
+# As in src/lists.rs.
+WRITTEN_ENTRIES = 2_000
 
 # The heading and the format of each result.
 COLUMNS = {
@@ -39,6 +41,8 @@ def request(route, posts):
         "age-put": ["PUT", "/age", f'--body={{"name":"written-<{AGE_NAMES}>","age":<100>}}'],
         "age-get": ["GET", f"/age/seed-<{AGE_NAMES}>"],
         "purchase": ["POST", f"/purchase/<{USERS}>", "--idempotency-key=<id><id>"],
+        "mark": ["POST", f"/mark/<{WRITTEN_ENTRIES}>"],
+        "replace": ["POST", f"/replace/<{WRITTEN_ENTRIES}>"],
     }.get(route.removeprefix("local-"), ["GET", f"/{route}"])
 
 

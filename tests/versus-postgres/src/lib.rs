@@ -1,5 +1,7 @@
 //! The data model and the seed data that the services share.
 
+pub mod lists;
+
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::UNIX_EPOCH;
