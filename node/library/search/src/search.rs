@@ -24,7 +24,7 @@ const COLUMNS_MAX: usize = 32;
 /// the type of its [scope](Search::scoped_by), if it has one.
 ///
 /// Declare it with `App::search`. Each node then keeps an index in its data directory, for every writer.
-/// `docs/how-to/search-text.md` has a whole page, and says which words match.
+/// `docs/applications/lists-and-search.md` has a whole page, and says which words match.
 ///
 /// ```
 /// # use hearthdb_search::Search;

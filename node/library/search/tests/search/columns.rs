@@ -187,7 +187,7 @@ fn invalid_columns_are_refused() {
 
 #[test]
 fn the_guide_begins_with_the_page_of_the_example() {
-    let guide = include_str!("../../../../../docs/how-to/search-text.md");
+    let guide = include_str!("../../../../../docs/applications/lists-and-search.md");
     let example = include_str!("../../../../../examples/feed-reader/src/entries.rs");
     assert!(guide.split("```rust\n").nth(1).unwrap().starts_with(example));
 }
