@@ -107,6 +107,10 @@ stop_nodes() {
 is_failing() { curl -fsS "${http[@]/%//metrics}" | grep '^hearth_backup_failing.* 1$'; }
 is_not_failing() { ! is_failing; }
 has_new_backup() { scheduled | grep -vxFf before; }
+run_documented_commands() {
+  grep '^ *hearth backup .*"s3://' "$root/docs/operations/backups.md" |
+    bucket=backups bash -e >/dev/null
+}
 
 start_nodes
 eventually 'the cluster' hearth health
@@ -115,9 +119,9 @@ for key in {1..18}; do
   curl -fsS --retry 5 -o /dev/null -X PUT --data-binary @value "${http[0]}/v1/kv/large/$key"
 done
 
-grep '^hearth backup' "$root/docs/how-to/back-up-to-s3.md" | bash -e >/dev/null
+run_documented_commands
 [ -f restored/identity.json ] || fail 'the documented commands restored nothing'
-object=s3://backups/manual/before-upgrade.backup
+object=s3://backups/manual/trial.backup
 rejected 'pass --force' hearth backup save $object
 pass 'save, inspect and restore of a multipart backup'
 
@@ -184,7 +188,7 @@ rclone serve s3 rclone --config /dev/null --addr "$rclone_address" \
 eventually rclone curl -sS "http://$rclone_address"
 export AWS_ENDPOINT_URL=http://$rclone_address
 rm -r restored
-grep '^hearth backup' "$root/docs/how-to/back-up-to-s3.md" | bash -e >/dev/null
+run_documented_commands
 [ -f restored/identity.json ] || fail 'nothing was restored from rclone'
 [[ $(hearth backup list s3://backups/manual) = *"$object" ]] || fail 'the backup is not listed'
 rejected AWS_SECRET_ACCESS_KEY env AWS_SECRET_ACCESS_KEY=wrong hearth backup inspect $object
