@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No leader can reach a quorum. Writes and linearizable reads are failing.
-          runbook: docs/runbooks/alerts.md#hearthnoquorum
+          runbook: docs/operations/alerts.md#hearthnoquorum
 
       - alert: HearthMultipleClusters
         expr: count by (job) (count by (job, cluster_id) (hearth_cluster_info)) > 1
@@ -29,14 +29,14 @@ groups:
         annotations:
           summary: >-
             The nodes belong to {{ $value }} different clusters. Clients may see different data.
-          runbook: docs/runbooks/alerts.md#hearthmultipleclusters
+          runbook: docs/operations/alerts.md#hearthmultipleclusters
 
       - alert: HearthForeignMember
         expr: increase(hearth_raft_foreign_calls_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: A node of another cluster calls {{ $labels.node }} as one of its members.
-          runbook: docs/runbooks/alerts.md#hearthforeignmember
+          runbook: docs/operations/alerts.md#hearthforeignmember
 
       - alert: HearthQuorumAtRisk
         expr: |
@@ -46,7 +46,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster will lose quorum if one more voter fails.
-          runbook: docs/runbooks/alerts.md#hearthquorumatrisk
+          runbook: docs/operations/alerts.md#hearthquorumatrisk
 
       - alert: HearthNodeDown
         expr: min by (job, peer) (hearth_raft_peer_reachable) == 0
@@ -54,7 +54,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The leader cannot reach {{ $labels.peer }}.
-          runbook: docs/runbooks/alerts.md#hearthnodedown
+          runbook: docs/operations/alerts.md#hearthnodedown
 
       - alert: HearthNotScraped
         expr: up{job=~".*hearth.*"} == 0
@@ -62,14 +62,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Prometheus cannot scrape {{ $labels.instance }} ({{ $labels.job }}).
-          runbook: docs/runbooks/alerts.md#hearthnotscraped
+          runbook: docs/operations/alerts.md#hearthnotscraped
 
       - alert: HearthElections
         expr: changes(max by (job) (hearth_raft_term)[15m:15s]) >= 3
         labels: {severity: warning}
         annotations:
           summary: The leader changed {{ $value }} times in 15 minutes.
-          runbook: docs/runbooks/alerts.md#hearthelections
+          runbook: docs/operations/alerts.md#hearthelections
 
       - alert: HearthReplicationLag
         expr: |
@@ -79,7 +79,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.peer }} is {{ $value }} log entries behind the leader.'
-          runbook: docs/runbooks/alerts.md#hearthreplicationlag
+          runbook: docs/operations/alerts.md#hearthreplicationlag
 
       # Compares the nodes at the highest applied index. A pause in writes lets all nodes reach it.
       - alert: HearthStatesDiffer
@@ -94,21 +94,21 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Nodes at the same applied index have different state hashes.
-          runbook: docs/runbooks/alerts.md#hearthstatesdiffer
+          runbook: docs/operations/alerts.md#hearthstatesdiffer
       # The members compare hashes of their entire state every cluster.verify_interval.
       - alert: HearthStatesDiffer
         expr: sum by (job) (increase(hearth_store_verifications_total{result="different"}[1h])) > 0
         labels: {severity: critical, found_by: comparison}
         annotations:
           summary: The periodic hash check found a mismatch between members.
-          runbook: docs/runbooks/alerts.md#hearthstatesdiffer
+          runbook: docs/operations/alerts.md#hearthstatesdiffer
 
       - alert: HearthNodeQuarantined
         expr: hearth_store_quarantined == 1
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.node }} has inconsistent data and has taken itself out of service.'
-          runbook: docs/runbooks/alerts.md#hearthnodequarantined
+          runbook: docs/operations/alerts.md#hearthnodequarantined
 
       # The counter may be above 0 from the start, which increase() would miss.
       - alert: HearthStorageRepaired
@@ -118,14 +118,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node }} has repaired damaged files. Its disk may be failing.'
-          runbook: docs/runbooks/alerts.md#hearthstoragerepaired
+          runbook: docs/operations/alerts.md#hearthstoragerepaired
 
       - alert: HearthValuesLost
         expr: hearth_storage_lost_values > 0
         labels: {severity: critical}
         annotations:
           summary: '{{ $labels.node }} has {{ $value }} corrupt values that no member could supply.'
-          runbook: docs/runbooks/alerts.md#hearthvalueslost
+          runbook: docs/operations/alerts.md#hearthvalueslost
 
       - alert: HearthHistoryDamaged
         expr: hearth_history_damaged_revision > 0
@@ -135,14 +135,14 @@ groups:
           summary: >-
             {{ $labels.node }} cannot read some changes up to revision {{ $value | printf "%.0f" }},
             and has not fetched them from another member yet.
-          runbook: docs/runbooks/alerts.md#hearthhistorydamaged
+          runbook: docs/operations/alerts.md#hearthhistorydamaged
 
       - alert: HearthNotVerified
         expr: time() - (max by (job) (hearth_store_verified_timestamp_seconds) > 0) > 86400
         labels: {severity: warning}
         annotations:
           summary: No hash check has passed on all members for {{ $value | humanizeDuration }}.
-          runbook: docs/runbooks/alerts.md#hearthnotverified
+          runbook: docs/operations/alerts.md#hearthnotverified
 
   - name: hearth-requests
     rules:
@@ -156,7 +156,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last hour.'
-          runbook: docs/runbooks/alerts.md#heartherrors
+          runbook: docs/operations/alerts.md#heartherrors
       - alert: HearthErrors
         expr: |
           job:hearth_http_errors:ratio_rate6h > 6 * 0.001
@@ -165,7 +165,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | humanizePercentage }} of requests failed in the last 6 hours.'
-          runbook: docs/runbooks/alerts.md#heartherrors
+          runbook: docs/operations/alerts.md#heartherrors
 
       - alert: HearthSlow
         expr: |
@@ -176,7 +176,7 @@ groups:
         annotations:
           summary: >-
             {{ $value | humanizePercentage }} of data requests took over 102 ms in the last hour.
-          runbook: docs/runbooks/alerts.md#hearthslow
+          runbook: docs/operations/alerts.md#hearthslow
       - alert: HearthSlow
         expr: |
           job:hearth_http_slow:ratio_rate6h > 6 * 0.01
@@ -186,7 +186,7 @@ groups:
         annotations:
           summary: >-
             {{ $value | humanizePercentage }} of data requests took over 102 ms in the last 6 hours.
-          runbook: docs/runbooks/alerts.md#hearthslow
+          runbook: docs/operations/alerts.md#hearthslow
 
       - alert: HearthOverloaded
         expr: |
@@ -196,7 +196,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node }} is rejecting {{ $value | humanizePercentage }} of requests.'
-          runbook: docs/runbooks/alerts.md#hearthoverloaded
+          runbook: docs/operations/alerts.md#hearthoverloaded
 
       - alert: HearthAbortedResponses
         expr: |
@@ -209,7 +209,7 @@ groups:
           summary: >-
             Nodes aborted {{ $value | printf "%.0f" }} responses in 5 minutes. Writes without an
             idempotency key have an unknown outcome.
-          runbook: docs/runbooks/alerts.md#hearthabortedresponses
+          runbook: docs/operations/alerts.md#hearthabortedresponses
 
   - name: hearth-storage
     rules:
@@ -218,7 +218,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Log fsync is stalled on {{ $labels.node }}.
-          runbook: docs/runbooks/alerts.md#hearthdiskstalled
+          runbook: docs/operations/alerts.md#hearthdiskstalled
 
       - alert: HearthDiskSlow
         expr: node:hearth_raft_fsync_seconds:p99_5m > 0.05
@@ -226,7 +226,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The p99 fsync latency is {{ $value | humanizeDuration }} on {{ $labels.node }}.
-          runbook: docs/runbooks/alerts.md#hearthdiskslow
+          runbook: docs/operations/alerts.md#hearthdiskslow
 
       - alert: HearthDiskFull
         expr: |
@@ -237,7 +237,7 @@ groups:
           summary: >-
             {{ $labels.node }} has {{ $value | humanize1024 }}B of free disk space. Unless a quorum
             has space, writes that grow the data are rejected.
-          runbook: docs/runbooks/alerts.md#hearthdiskfull
+          runbook: docs/operations/alerts.md#hearthdiskfull
       - alert: HearthDiskFull
         expr: |
           predict_linear(hearth_store_disk_free_bytes[1h], 4 * 3600) < 0
@@ -246,7 +246,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The disk on {{ $labels.node }} will be full within 4 hours.
-          runbook: docs/runbooks/alerts.md#hearthdiskfull
+          runbook: docs/operations/alerts.md#hearthdiskfull
 
       - alert: HearthStoreFull
         expr: |
@@ -258,7 +258,7 @@ groups:
           summary: >-
             {{ $labels.node }} holds {{ $value | humanize1024 }}B of data, over 90 % of
             storage.data_bytes_max.
-          runbook: docs/runbooks/alerts.md#hearthstorefull
+          runbook: docs/operations/alerts.md#hearthstorefull
 
       - alert: HearthMemoryQuotaFull
         expr: |
@@ -270,7 +270,7 @@ groups:
           summary: >-
             The data on {{ $labels.node }} takes {{ $value | humanize1024 }}B of memory, over 90 %
             of storage.memory_bytes_max.
-          runbook: docs/runbooks/alerts.md#hearthmemoryquotafull
+          runbook: docs/operations/alerts.md#hearthmemoryquotafull
 
       - alert: HearthCheckpointOld
         expr: |
@@ -283,7 +283,7 @@ groups:
           summary: >-
             {{ $labels.node }} wrote its last checkpoint {{ $value | humanizeDuration }} ago. Its
             Raft log is growing.
-          runbook: docs/runbooks/alerts.md#hearthcheckpointold
+          runbook: docs/operations/alerts.md#hearthcheckpointold
 
       - alert: HearthBackupFailing
         expr: hearth_backup_failing == 1
@@ -291,7 +291,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The scheduled backup on {{ $labels.node }} is failing.
-          runbook: docs/runbooks/alerts.md#hearthbackupfailing
+          runbook: docs/operations/alerts.md#hearthbackupfailing
 
       - alert: HearthBackupOld
         expr: min by (job) (hearth_backup_overdue) == 1
@@ -299,7 +299,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cluster has no recent backup.
-          runbook: docs/runbooks/alerts.md#hearthbackupold
+          runbook: docs/operations/alerts.md#hearthbackupold
 
       - alert: HearthHistoryShort
         expr: max by (job) (hearth_history_shortfall_seconds) > 0
@@ -309,14 +309,14 @@ groups:
           summary: >-
             The history is {{ $value | humanizeDuration }} shorter than history.retention, so older
             mistakes cannot be undone.
-          runbook: docs/runbooks/alerts.md#hearthhistoryshort
+          runbook: docs/operations/alerts.md#hearthhistoryshort
 
       - alert: HearthHoldOverridden
         expr: max by (job) (increase(hearth_history_held_compactions_total[1h])) > 0
         labels: {severity: critical}
         annotations:
           summary: The history was compacted during a hold, so its oldest changes are gone.
-          runbook: docs/runbooks/alerts.md#hearthholdoverridden
+          runbook: docs/operations/alerts.md#hearthholdoverridden
 
       # A node that does not know the cluster clock yet reports NaN, which `max` and `min` ignore.
       - alert: HearthClocksDisagree
@@ -325,7 +325,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The clocks of the nodes differ by {{ $value | humanizeDuration }}.
-          runbook: docs/runbooks/alerts.md#hearthclocksdisagree
+          runbook: docs/operations/alerts.md#hearthclocksdisagree
 
   - name: hearth-application
     rules:
@@ -335,7 +335,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The queue {{ $labels.queue }} has failed jobs.
-          runbook: docs/runbooks/alerts.md#hearthjobsfailed
+          runbook: docs/operations/alerts.md#hearthjobsfailed
 
       # This is long before a job has used all of its attempts. One with a key never does, if the next
       # enqueue replaces it.
@@ -350,7 +350,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Most attempts in the queue {{ $labels.queue }} fail.
-          runbook: docs/runbooks/alerts.md#hearthattemptsfailing
+          runbook: docs/operations/alerts.md#hearthattemptsfailing
 
       - alert: HearthQueuePaused
         expr: max by (job, queue) (hearth_queue_paused) > 0
@@ -358,7 +358,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The queue {{ $labels.queue }} has been paused for over an hour.
-          runbook: docs/runbooks/alerts.md#hearthqueuepaused
+          runbook: docs/operations/alerts.md#hearthqueuepaused
 
       # The minimum ignores a node that lags behind.
       - alert: HearthQueueStalled
@@ -369,7 +369,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A job of the queue {{ $labels.queue }} has been due for over ten minutes.
-          runbook: docs/runbooks/alerts.md#hearthqueuestalled
+          runbook: docs/operations/alerts.md#hearthqueuestalled
 
       # The minimum ignores a node that lags behind.
       - alert: HearthJobsInterrupted
@@ -380,7 +380,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Interrupted jobs of the queue {{ $labels.queue }} have waited for ten minutes.
-          runbook: docs/runbooks/alerts.md#hearthjobsinterrupted
+          runbook: docs/operations/alerts.md#hearthjobsinterrupted
 
       # Most nodes must agree, so one that lags or has a wrong clock neither fires nor hides the alert.
       - alert: HearthScheduleStalled
@@ -393,7 +393,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The schedule {{ $labels.schedule }} is overdue, or a wrong clock has pushed it ahead.
-          runbook: docs/runbooks/alerts.md#hearthschedulestalled
+          runbook: docs/operations/alerts.md#hearthschedulestalled
 
       - alert: HearthJobNotRunning
         expr: max by (job, lock) (hearth_job_active) == 0
@@ -401,7 +401,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: No node runs {{ $labels.lock }}.
-          runbook: docs/runbooks/alerts.md#hearthjobnotrunning
+          runbook: docs/operations/alerts.md#hearthjobnotrunning
 
       - alert: HearthJobFailing
         expr: sum by (job, lock) (increase(hearth_job_failures_total[10m])) > 2
@@ -409,7 +409,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The job {{ $labels.lock }} keeps failing.
-          runbook: docs/runbooks/alerts.md#hearthjobfailing
+          runbook: docs/operations/alerts.md#hearthjobfailing
 
       - alert: HearthApplicationDown
         expr: max by (job, node, state) (hearth_application_state{state!="running"}) > 0
@@ -417,7 +417,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'The application does not run on {{ $labels.node }}: {{ $labels.state }}.'
-          runbook: docs/runbooks/alerts.md#hearthapplicationdown
+          runbook: docs/operations/alerts.md#hearthapplicationdown
 
       - alert: HearthBackfillFailing
         expr: max by (job, backfill) (hearth_backfill_failed_rows) > 0
@@ -425,7 +425,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The backfill {{ $labels.backfill }} cannot fill some rows.
-          runbook: docs/runbooks/alerts.md#hearthbackfillfailing
+          runbook: docs/operations/alerts.md#hearthbackfillfailing
 
       - alert: HearthRowCheckFailed
         expr: max by (job, table) (hearth_row_check_failed_rows) > 0
@@ -433,7 +433,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A new release fails on some rows of {{ $labels.table }}, and is not ready.
-          runbook: docs/runbooks/alerts.md#hearthrowcheckfailed
+          runbook: docs/operations/alerts.md#hearthrowcheckfailed
 
       - alert: HearthIndexBuildFailed
         expr: max by (job) (hearth_indexes{state="failed"}) > 0
@@ -441,7 +441,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An index could not be built. The nodes that declare it are not ready.
-          runbook: docs/runbooks/alerts.md#hearthindexbuildfailed
+          runbook: docs/operations/alerts.md#hearthindexbuildfailed
 
   - name: hearth-process
     rules:
@@ -452,7 +452,7 @@ groups:
           summary: >-
             The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
             {{ $value | humanizeDuration }}.
-          runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+          runbook: docs/operations/alerts.md#hearthcertificateexpiring
       - alert: HearthCertificateExpiring
         expr: hearth_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
@@ -460,7 +460,7 @@ groups:
           summary: >-
             The certificate in {{ $labels.key }} on {{ $labels.node }} expires in
             {{ $value | humanizeDuration }}.
-          runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+          runbook: docs/operations/alerts.md#hearthcertificateexpiring
 
       # The delay excludes short-lived tokens.
       - alert: HearthTokenExpiring
@@ -469,7 +469,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The token {{ $labels.name }} expires in {{ $value | humanizeDuration }}.
-          runbook: docs/runbooks/alerts.md#hearthtokenexpiring
+          runbook: docs/operations/alerts.md#hearthtokenexpiring
 
       - alert: HearthIdempotencyTableFull
         # One principal may use only 75 % of the table, and one user of an application 67 %.
@@ -481,7 +481,7 @@ groups:
           summary: >-
             The idempotency table is nearly full. Writes with an idempotency key will soon be
             rejected.
-          runbook: docs/runbooks/alerts.md#hearthidempotencytablefull
+          runbook: docs/operations/alerts.md#hearthidempotencytablefull
 
       # The counter may be above 0 from the start, which increase() would miss.
       - alert: HearthTaskRestarted
@@ -491,14 +491,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A background task of {{ $labels.node }} panicked, and was restarted.
-          runbook: docs/runbooks/alerts.md#hearthtaskrestarted
+          runbook: docs/operations/alerts.md#hearthtaskrestarted
 
       - alert: HearthLogLinesDropped
         expr: increase(hearth_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.node }} dropped {{ $value | printf "%.0f" }} log lines.'
-          runbook: docs/runbooks/alerts.md#hearthloglinesdropped
+          runbook: docs/operations/alerts.md#hearthloglinesdropped
 
       - alert: HearthFileDescriptorsHigh
         expr: process_open_fds{job=~".*hearth.*"} / process_max_fds{job=~".*hearth.*"} > 0.8
@@ -508,4 +508,4 @@ groups:
           summary: >-
             {{ $labels.node }} is using {{ $value | humanizePercentage }} of its file descriptor
             limit.
-          runbook: docs/runbooks/alerts.md#hearthfiledescriptorshigh
+          runbook: docs/operations/alerts.md#hearthfiledescriptorshigh

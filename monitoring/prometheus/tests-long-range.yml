@@ -17,4 +17,4 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: No hash check has passed on all members for 1d 1h 0m 0s.
-              runbook: docs/runbooks/alerts.md#hearthnotverified
+              runbook: docs/operations/alerts.md#hearthnotverified

@@ -85,14 +85,14 @@ tests:
           - exp_labels: {severity: warning, peer: n3}
             exp_annotations:
               summary: The leader cannot reach n3.
-              runbook: docs/runbooks/alerts.md#hearthnodedown
+              runbook: docs/operations/alerts.md#hearthnodedown
       - alertname: HearthQuorumAtRisk
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The cluster will lose quorum if one more voter fails.
-              runbook: docs/runbooks/alerts.md#hearthquorumatrisk
+              runbook: docs/operations/alerts.md#hearthquorumatrisk
       - {alertname: HearthNoQuorum, eval_time: 4m}
       - {alertname: HearthNodeDown, eval_time: 9m}
       - {alertname: HearthQuorumAtRisk, eval_time: 9m}
@@ -110,7 +110,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: No leader can reach a quorum. Writes and linearizable reads are failing.
-              runbook: docs/runbooks/alerts.md#hearthnoquorum
+              runbook: docs/operations/alerts.md#hearthnoquorum
 
   - name: no nodes are running
     interval: 15s
@@ -138,7 +138,7 @@ tests:
           - exp_labels: {severity: warning, job: hearth-edge, instance: 'edge:8404'}
             exp_annotations:
               summary: Prometheus cannot scrape edge:8404 (hearth-edge).
-              runbook: docs/runbooks/alerts.md#hearthnotscraped
+              runbook: docs/operations/alerts.md#hearthnotscraped
 
   - name: repeated elections
     interval: 15s
@@ -151,7 +151,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The leader changed 3 times in 15 minutes.
-              runbook: docs/runbooks/alerts.md#hearthelections
+              runbook: docs/operations/alerts.md#hearthelections
 
   - name: a reachable peer lags
     interval: 15s
@@ -167,7 +167,7 @@ tests:
           - exp_labels: {severity: warning, peer: n2}
             exp_annotations:
               summary: n2 is 50000 log entries behind the leader.
-              runbook: docs/runbooks/alerts.md#hearthreplicationlag
+              runbook: docs/operations/alerts.md#hearthreplicationlag
 
   - name: hashes differ at the same index, and a lagging node is ignored
     interval: 15s
@@ -186,7 +186,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Nodes at the same applied index have different state hashes.
-              runbook: docs/runbooks/alerts.md#hearthstatesdiffer
+              runbook: docs/operations/alerts.md#hearthstatesdiffer
 
   - name: a hash check finds a mismatch and the node is quarantined
     interval: 15s
@@ -203,14 +203,14 @@ tests:
           - exp_labels: {severity: critical, found_by: comparison}
             exp_annotations:
               summary: The periodic hash check found a mismatch between members.
-              runbook: docs/runbooks/alerts.md#hearthstatesdiffer
+              runbook: docs/operations/alerts.md#hearthstatesdiffer
       - alertname: HearthNodeQuarantined
         eval_time: 4m
         exp_alerts:
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
               summary: n2 has inconsistent data and has taken itself out of service.
-              runbook: docs/runbooks/alerts.md#hearthnodequarantined
+              runbook: docs/operations/alerts.md#hearthnodequarantined
 
   - name: a node repairs its checkpoint at startup, and another loses values
     interval: 1m
@@ -225,7 +225,7 @@ tests:
           - exp_labels: {severity: warning, node: n1, kind: checkpoint}
             exp_annotations:
               summary: n1 has repaired damaged files. Its disk may be failing.
-              runbook: docs/runbooks/alerts.md#hearthstoragerepaired
+              runbook: docs/operations/alerts.md#hearthstoragerepaired
       - {alertname: HearthStorageRepaired, eval_time: 70m}
       - alertname: HearthValuesLost
         eval_time: 5m
@@ -233,7 +233,7 @@ tests:
           - exp_labels: {severity: critical, node: n2}
             exp_annotations:
               summary: n2 has 2 corrupt values that no member could supply.
-              runbook: docs/runbooks/alerts.md#hearthvalueslost
+              runbook: docs/operations/alerts.md#hearthvalueslost
 
   - name: 2 % of requests fail and 25 % of data requests are slow, across both APIs
     interval: 15s
@@ -260,22 +260,22 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 2% of requests failed in the last hour.
-              runbook: docs/runbooks/alerts.md#heartherrors
+              runbook: docs/operations/alerts.md#heartherrors
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 2% of requests failed in the last 6 hours.
-              runbook: docs/runbooks/alerts.md#heartherrors
+              runbook: docs/operations/alerts.md#heartherrors
       - alertname: HearthSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: 25% of data requests took over 102 ms in the last hour.
-              runbook: docs/runbooks/alerts.md#hearthslow
+              runbook: docs/operations/alerts.md#hearthslow
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 25% of data requests took over 102 ms in the last 6 hours.
-              runbook: docs/runbooks/alerts.md#hearthslow
+              runbook: docs/operations/alerts.md#hearthslow
 
   - name: rejected requests and aborted responses
     interval: 15s
@@ -293,7 +293,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 is rejecting 10% of requests.
-              runbook: docs/runbooks/alerts.md#hearthoverloaded
+              runbook: docs/operations/alerts.md#hearthoverloaded
       - {alertname: HearthAbortedResponses, eval_time: 5m}
       - alertname: HearthAbortedResponses
         eval_time: 8m
@@ -303,7 +303,7 @@ tests:
               summary: >-
                 Nodes aborted 4 responses in 5 minutes. Writes without an idempotency key have an
                 unknown outcome.
-              runbook: docs/runbooks/alerts.md#hearthabortedresponses
+              runbook: docs/operations/alerts.md#hearthabortedresponses
 
   - name: stalled, slow and full disks
     interval: 15s
@@ -326,14 +326,14 @@ tests:
           - exp_labels: {severity: critical, node: n1}
             exp_annotations:
               summary: Log fsync is stalled on n1.
-              runbook: docs/runbooks/alerts.md#hearthdiskstalled
+              runbook: docs/operations/alerts.md#hearthdiskstalled
       - alertname: HearthDiskSlow
         eval_time: 70m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: The p99 fsync latency is 95ms on n1.
-              runbook: docs/runbooks/alerts.md#hearthdiskslow
+              runbook: docs/operations/alerts.md#hearthdiskslow
       - alertname: HearthDiskFull
         eval_time: 70m
         exp_alerts:
@@ -342,11 +342,11 @@ tests:
               summary: >-
                 n2 has 190.7MiB of free disk space. Unless a quorum has space, writes that grow the
                 data are rejected.
-              runbook: docs/runbooks/alerts.md#hearthdiskfull
+              runbook: docs/operations/alerts.md#hearthdiskfull
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: The disk on n1 will be full within 4 hours.
-              runbook: docs/runbooks/alerts.md#hearthdiskfull
+              runbook: docs/operations/alerts.md#hearthdiskfull
 
   - name: a node approaches its resource limits
     interval: 15s
@@ -370,7 +370,7 @@ tests:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 holds 3.6GiB of data, over 90 % of storage.data_bytes_max.
-              runbook: docs/runbooks/alerts.md#hearthstorefull
+              runbook: docs/operations/alerts.md#hearthstorefull
       - alertname: HearthMemoryQuotaFull
         eval_time: 40m
         exp_alerts:
@@ -378,7 +378,7 @@ tests:
             exp_annotations:
               summary: >-
                 The data on n1 takes 950MiB of memory, over 90 % of storage.memory_bytes_max.
-              runbook: docs/runbooks/alerts.md#hearthmemoryquotafull
+              runbook: docs/operations/alerts.md#hearthmemoryquotafull
       - alertname: HearthIdempotencyTableFull
         eval_time: 40m
         exp_alerts:
@@ -387,28 +387,28 @@ tests:
               summary: >-
                 The idempotency table is nearly full. Writes with an idempotency key will soon be
                 rejected.
-              runbook: docs/runbooks/alerts.md#hearthidempotencytablefull
+              runbook: docs/operations/alerts.md#hearthidempotencytablefull
       - alertname: HearthCheckpointOld
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1}
             exp_annotations:
               summary: n1 wrote its last checkpoint 40m 0s ago. Its Raft log is growing.
-              runbook: docs/runbooks/alerts.md#hearthcheckpointold
+              runbook: docs/operations/alerts.md#hearthcheckpointold
       - alertname: HearthLogLinesDropped
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, output: file}
             exp_annotations:
               summary: n1 dropped 3 log lines.
-              runbook: docs/runbooks/alerts.md#hearthloglinesdropped
+              runbook: docs/operations/alerts.md#hearthloglinesdropped
       - alertname: HearthFileDescriptorsHigh
         eval_time: 40m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, job: hearth}
             exp_annotations:
               summary: n1 is using 90% of its file descriptor limit.
-              runbook: docs/runbooks/alerts.md#hearthfiledescriptorshigh
+              runbook: docs/operations/alerts.md#hearthfiledescriptorshigh
 
   - name: a new cluster has time for its first backup, and one node with a backup suffices
     interval: 1m
@@ -424,7 +424,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The cluster has no recent backup.
-              runbook: docs/runbooks/alerts.md#hearthbackupold
+              runbook: docs/operations/alerts.md#hearthbackupold
 
   - name: a short history raises an alert until it has its retention again
     interval: 1m
@@ -441,7 +441,7 @@ tests:
               summary: >-
                 The history is 2h 0m 0s shorter than history.retention, so older mistakes cannot be
                 undone.
-              runbook: docs/runbooks/alerts.md#hearthhistoryshort
+              runbook: docs/operations/alerts.md#hearthhistoryshort
       - {alertname: HearthHistoryShort, eval_time: 35m}
 
   - name: a damaged history raises an alert unless it is repaired soon, and so does a compaction during a hold
@@ -459,7 +459,7 @@ tests:
               summary: >-
                 n1 cannot read some changes up to revision 12345678, and has not fetched them from
                 another member yet.
-              runbook: docs/runbooks/alerts.md#hearthhistorydamaged
+              runbook: docs/operations/alerts.md#hearthhistorydamaged
       - {alertname: HearthHistoryDamaged, eval_time: 25m}
       - {alertname: HearthHoldOverridden, eval_time: 12m}
       - alertname: HearthHoldOverridden
@@ -468,7 +468,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: The history was compacted during a hold, so its oldest changes are gone.
-              runbook: docs/runbooks/alerts.md#hearthholdoverridden
+              runbook: docs/operations/alerts.md#hearthholdoverridden
       - {alertname: HearthHoldOverridden, eval_time: 90m}
 
   - name: clocks raise an alert if they differ from each other, not from the cluster clock
@@ -485,7 +485,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The clocks of the nodes differ by 5m 0s.
-              runbook: docs/runbooks/alerts.md#hearthclocksdisagree
+              runbook: docs/operations/alerts.md#hearthclocksdisagree
 
   # The test clock starts at Unix time 0.
   - name: only expiring certificates raise alerts
@@ -504,22 +504,22 @@ tests:
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 3d 0h 4m 0s.
-              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+              runbook: docs/operations/alerts.md#hearthcertificateexpiring
       - alertname: HearthCertificateExpiring
         eval_time: 10m
         exp_alerts:
           - exp_labels: {severity: warning, node: n1, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n1 expires in 29d 23h 55m 0s.
-              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+              runbook: docs/operations/alerts.md#hearthcertificateexpiring
           - exp_labels: {severity: warning, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
-              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+              runbook: docs/operations/alerts.md#hearthcertificateexpiring
           - exp_labels: {severity: critical, node: n2, key: security.tls_cert}
             exp_annotations:
               summary: The certificate in security.tls_cert on n2 expires in 2d 23h 55m 0s.
-              runbook: docs/runbooks/alerts.md#hearthcertificateexpiring
+              runbook: docs/operations/alerts.md#hearthcertificateexpiring
 
   - name: a background task is restarted once
     interval: 1m
@@ -533,7 +533,7 @@ tests:
           - exp_labels: {severity: warning, node: n1, component: store}
             exp_annotations:
               summary: A background task of n1 panicked, and was restarted.
-              runbook: docs/runbooks/alerts.md#hearthtaskrestarted
+              runbook: docs/operations/alerts.md#hearthtaskrestarted
       - {alertname: HearthTaskRestarted, eval_time: 70m}
 
   - name: two clusters in one job, a failing backup and an expiring token
@@ -554,7 +554,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: The nodes belong to 2 different clusters. Clients may see different data.
-              runbook: docs/runbooks/alerts.md#hearthmultipleclusters
+              runbook: docs/operations/alerts.md#hearthmultipleclusters
       - {alertname: HearthForeignMember, eval_time: 20m}
       - alertname: HearthForeignMember
         eval_time: 7m
@@ -562,7 +562,7 @@ tests:
           - exp_labels: {severity: warning, node: n3}
             exp_annotations:
               summary: A node of another cluster calls n3 as one of its members.
-              runbook: docs/runbooks/alerts.md#hearthforeignmember
+              runbook: docs/operations/alerts.md#hearthforeignmember
       - {alertname: HearthBackupFailing, eval_time: 3m}
       - alertname: HearthBackupFailing
         eval_time: 10m
@@ -570,14 +570,14 @@ tests:
           - exp_labels: {severity: warning, node: n2}
             exp_annotations:
               summary: The scheduled backup on n2 is failing.
-              runbook: docs/runbooks/alerts.md#hearthbackupfailing
+              runbook: docs/operations/alerts.md#hearthbackupfailing
       - alertname: HearthTokenExpiring
         eval_time: 65m
         exp_alerts:
           - exp_labels: {severity: warning, name: shop}
             exp_annotations:
               summary: The token shop expires in 1d 0h 0m 0s.
-              runbook: docs/runbooks/alerts.md#hearthtokenexpiring
+              runbook: docs/operations/alerts.md#hearthtokenexpiring
 
   - name: the attempts of one queue fail, another has a few failures, and a third is paused
     interval: 1m
@@ -596,7 +596,7 @@ tests:
           - exp_labels: {severity: warning, queue: mail}
             exp_annotations:
               summary: Most attempts in the queue mail fail.
-              runbook: docs/runbooks/alerts.md#hearthattemptsfailing
+              runbook: docs/operations/alerts.md#hearthattemptsfailing
       - {alertname: HearthQueueStalled, eval_time: 40m}
       - {alertname: HearthQueuePaused, eval_time: 40m}
       - alertname: HearthQueuePaused
@@ -605,7 +605,7 @@ tests:
           - exp_labels: {severity: warning, queue: held}
             exp_annotations:
               summary: The queue held has been paused for over an hour.
-              runbook: docs/runbooks/alerts.md#hearthqueuepaused
+              runbook: docs/operations/alerts.md#hearthqueuepaused
 
   - name: interrupted jobs wait in one queue, have run in another, and are paused in a third
     interval: 1m
@@ -623,7 +623,7 @@ tests:
           - exp_labels: {severity: warning, queue: mail}
             exp_annotations:
               summary: Interrupted jobs of the queue mail have waited for ten minutes.
-              runbook: docs/runbooks/alerts.md#hearthjobsinterrupted
+              runbook: docs/operations/alerts.md#hearthjobsinterrupted
 
   - name: one schedule is overdue and one is ahead, while others look so only on a lagging node
     interval: 1m
@@ -649,11 +649,11 @@ tests:
           - exp_labels: {severity: warning, schedule: late}
             exp_annotations:
               summary: The schedule late is overdue, or a wrong clock has pushed it ahead.
-              runbook: docs/runbooks/alerts.md#hearthschedulestalled
+              runbook: docs/operations/alerts.md#hearthschedulestalled
           - exp_labels: {severity: warning, schedule: early}
             exp_annotations:
               summary: The schedule early is overdue, or a wrong clock has pushed it ahead.
-              runbook: docs/runbooks/alerts.md#hearthschedulestalled
+              runbook: docs/operations/alerts.md#hearthschedulestalled
 
   - name: jobs and an index fail, while another queue is healthy and changes its node
     interval: 1m
@@ -682,7 +682,7 @@ tests:
           - exp_labels: {severity: warning, queue: mail}
             exp_annotations:
               summary: The queue mail has failed jobs.
-              runbook: docs/runbooks/alerts.md#hearthjobsfailed
+              runbook: docs/operations/alerts.md#hearthjobsfailed
       - {alertname: HearthQueueStalled, eval_time: 20m}
       - alertname: HearthQueueStalled
         eval_time: 40m
@@ -690,7 +690,7 @@ tests:
           - exp_labels: {severity: warning, queue: mail}
             exp_annotations:
               summary: A job of the queue mail has been due for over ten minutes.
-              runbook: docs/runbooks/alerts.md#hearthqueuestalled
+              runbook: docs/operations/alerts.md#hearthqueuestalled
       - {alertname: HearthJobNotRunning, eval_time: 20m}
       - alertname: HearthJobNotRunning
         eval_time: 40m
@@ -698,7 +698,7 @@ tests:
           - exp_labels: {severity: warning, lock: shop/clean}
             exp_annotations:
               summary: No node runs shop/clean.
-              runbook: docs/runbooks/alerts.md#hearthjobnotrunning
+              runbook: docs/operations/alerts.md#hearthjobnotrunning
       - {alertname: HearthJobFailing, eval_time: 20m}
       - alertname: HearthJobFailing
         eval_time: 40m
@@ -706,7 +706,7 @@ tests:
           - exp_labels: {severity: warning, lock: shop/clean}
             exp_annotations:
               summary: The job shop/clean keeps failing.
-              runbook: docs/runbooks/alerts.md#hearthjobfailing
+              runbook: docs/operations/alerts.md#hearthjobfailing
       - {alertname: HearthApplicationDown, eval_time: 20m}
       - alertname: HearthApplicationDown
         eval_time: 40m
@@ -714,7 +714,7 @@ tests:
           - exp_labels: {severity: critical, node: n1, state: blocked}
             exp_annotations:
               summary: 'The application does not run on n1: blocked.'
-              runbook: docs/runbooks/alerts.md#hearthapplicationdown
+              runbook: docs/operations/alerts.md#hearthapplicationdown
       - {alertname: HearthBackfillFailing, eval_time: 20m}
       - alertname: HearthBackfillFailing
         eval_time: 40m
@@ -722,7 +722,7 @@ tests:
           - exp_labels: {severity: warning, backfill: handles}
             exp_annotations:
               summary: The backfill handles cannot fill some rows.
-              runbook: docs/runbooks/alerts.md#hearthbackfillfailing
+              runbook: docs/operations/alerts.md#hearthbackfillfailing
       - {alertname: HearthRowCheckFailed, eval_time: 20m}
       - alertname: HearthRowCheckFailed
         eval_time: 40m
@@ -730,7 +730,7 @@ tests:
           - exp_labels: {severity: warning, table: users/}
             exp_annotations:
               summary: A new release fails on some rows of users/, and is not ready.
-              runbook: docs/runbooks/alerts.md#hearthrowcheckfailed
+              runbook: docs/operations/alerts.md#hearthrowcheckfailed
       - {alertname: HearthIndexBuildFailed, eval_time: 20m}
       - alertname: HearthIndexBuildFailed
         eval_time: 40m
@@ -738,4 +738,4 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: An index could not be built. The nodes that declare it are not ready.
-              runbook: docs/runbooks/alerts.md#hearthindexbuildfailed
+              runbook: docs/operations/alerts.md#hearthindexbuildfailed

@@ -1,7 +1,7 @@
-"""The fire drill: causes each event of docs/runbooks/compose.md in the Compose cluster.
+"""The fire drill: causes each event of docs/operations/compose.md in the Compose cluster.
 
-The expected alerts and messages come from the table on that page, and the recovery commands from its
-sections. That is the scenario `events`. The others lose data and recover it; see drill_recovery.py.
+The expected alerts and messages come from the table under "Incidents", and the recovery commands from the
+sections after it. That is the scenario `events`. The others lose data and recover it; see drill_recovery.py.
 """
 
 import argparse
@@ -21,7 +21,7 @@ from unittest import mock
 from browser_scenarios.chromium import Browser
 from browser_scenarios.client import Client
 from drill_recovery import SCENARIOS, Recovery
-from drill_runbook import PROJECT, ROOT, RUNBOOK, follow, shell
+from drill_runbook import PROJECT, ROOT, follow, section, shell
 from etcd_scenarios import sandbox as sandbox_module
 from etcd_scenarios.sandbox import Sandbox, beside_hearthd, ensure, ensure_equal, wait_until
 
@@ -49,7 +49,8 @@ DISK_HOLDER = f"{PROJECT}-disk"
 class Drill:
     def __init__(self, sandbox):
         self.sandbox, self.written = sandbox, []
-        rows = [line.split("|")[1:-1] for line in RUNBOOK.splitlines() if line.startswith("| ")]
+        lines = section("Incidents").splitlines()
+        rows = [line.split("|")[1:-1] for line in lines if line.startswith("| ")]
         self.table = {
             event.strip(): [re.findall("`(.*?)`", cell) for cell in cells]
             for event, *cells in rows[1:]

@@ -11,8 +11,8 @@ import time
 from etcd_scenarios.sandbox import ensure, kill, run
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-RUNBOOK = (ROOT / "docs/runbooks/compose.md").read_text()
-PAGES = RUNBOOK + (ROOT / "docs/runbooks/disaster-recovery.md").read_text()
+# If both pages have a heading, the section for Compose applies.
+PAGES = "".join((ROOT / f"docs/operations/{page}.md").read_text() for page in ("compose", "backups"))
 PROJECT = os.environ["COMPOSE_PROJECT_NAME"]
 COMMAND_TIMEOUT_SECONDS = 300
 
@@ -21,9 +21,12 @@ def shell(script):
     return run("bash", "-ec", script, cwd=ROOT, timeout=COMMAND_TIMEOUT_SECONDS)
 
 
+def section(heading):
+    return PAGES.split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
 def commands(heading, block=0):
-    section = PAGES.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    return re.findall("```sh\n(.*?)```", section, re.S)[block]
+    return re.findall("```sh\n(.*?)```", section(heading), re.S)[block]
 
 
 def compute_nodes():

@@ -1,4 +1,4 @@
-"""Runs the procedures of docs/how-to/deploy-on-kubernetes.md in random order, while a pod writes.
+"""Runs the procedures of docs/operations/kubernetes.md in random order, while a pod writes.
 
     KUBECONFIG=FILE HEARTH_IMAGE=hearth:local python3 tests/acceptance/kubernetes.py [SEED]
 
@@ -20,7 +20,7 @@ from etcd_scenarios import sandbox
 from etcd_scenarios.sandbox import ensure_equal, run, wait_until
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-GUIDE = (ROOT / "docs/how-to/deploy-on-kubernetes.md").read_text()
+GUIDE = (ROOT / "docs/operations/kubernetes.md").read_text()
 IMAGE = os.environ.get("HEARTH_IMAGE", "hearth:local")
 UPGRADE = "helm upgrade hearth cluster/kubernetes --reset-then-reuse-values"
 sandbox.TIMEOUT_SECONDS = COMMAND_TIMEOUT_SECONDS = 600

@@ -2,7 +2,7 @@
 # Usage: .ci/checks/package [DIRECTORY]
 #
 # Installs the release files in clean Debian containers, runs the commands of "Install Hearth",
-# "Getting started" and "Create a cluster", and tests the unit under systemd. Uses the files that
+# "Getting started" and "Run a cluster", and tests the unit under systemd. Uses the files that
 # .ci/release wrote to DIRECTORY, or else packages HEARTHD and the programs next to it.
 set -euo pipefail
 files=${1:+$(realpath "$1")}
@@ -141,7 +141,7 @@ done
 # Runs a section of an operations guide on the machines that its comments name.
 # follow FILE HEADING
 follow() {
-  local commands line machine machines=(admin)
+  local commands line machine remote machines=(admin)
   commands=$(blocks "$@")
   while read -r line; do
     line=${line% &&}
@@ -151,15 +151,11 @@ follow() {
       '# on '*) machines=("${line#\# on }") ;;
       export*) check admin "echo '$line' >>~/.exports" ;;
       until*) check admin "$line" ;;
-      *)
-        for machine in "${machines[@]}"; do
-          if [[ $line = *'hearth-security/${NODE'* ]]; then
-            on admin "tar -c hearth-security/n${machine#host}" |
-              docker exec --interactive "$name-$machine" tar -x
-          fi
-          check "$machine" "$line"
-        done
+      *' | ssh root@'*)
+        read -r machine remote <<<"${line#*' | ssh root@'}"
+        on admin "${line%' | ssh root@'*}" | docker exec --interactive "$name-$machine" sh -c "$remote"
         ;;
+      *) for machine in "${machines[@]}"; do check "$machine" "$line"; done ;;
     esac
   done <<<"$commands"
 }
@@ -171,7 +167,7 @@ await_node() {
   eventually "$1 $2" on admin "[ \"\$(hearth --endpoints https://$1:8080 kv get key)\" = value ]"
 }
 
-follow docs/how-to/create-a-cluster.md 'Install and bootstrap'
+follow docs/operations/cluster.md 'Install and bootstrap'
 check admin 'hearth kv put key value'
 for host in "${hosts[@]}"; do
   await_node "$host" 'to serve reads'
@@ -179,7 +175,7 @@ for host in "${hosts[@]}"; do
 done
 check admin 'curl -fsS --cacert $HEARTH_CA -H "authorization: Bearer $(cat $HEARTH_TOKEN_FILE)" \
   https://host1:8080/local_program'
-pass 'Create a cluster, under systemd, with reload and the local program'
+pass 'Run a cluster, under systemd, with reload and the local program'
 
 check host1 "kill -9 $(main_pid host1)"
 eventually 'systemd to restart the node' on host1 \

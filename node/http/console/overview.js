@@ -52,7 +52,7 @@ export function renderWarnings(cluster) {
   const { backup, queues = [], unready_indexes: indexes = [], table_scans: scans = [] } = cluster;
   const warn = (text, label, href) =>
     el('p', { className: 'notice warn' }, text, ' ', el('a', { href }, label));
-  const guide = ['How to back up', link('runbook', { page: 'back-up-and-restore' })];
+  const guide = ['How to back up', link('runbook', { page: 'backups', section: 'schedule-backups' })];
   const jobs = queues.reduce((sum, queue) => sum + queue.failed, 0);
   const interrupted = queues.reduce((sum, queue) => sum + (queue.interrupted ?? 0), 0);
   const builds = indexes.filter(index => index.state === 'failed' || index.replacement?.failure).length;

@@ -6,13 +6,12 @@ import { request } from './api.js';
 import { el, row, span } from './dom.js';
 import { link } from './page.js';
 
-/** The title and the folder in `docs` of each file in `runbooks`. */
+/** The title of each file in `runbooks`, which links to the page of that name in `docs/operations`. */
 const PAGES = new Map([
-  ['disaster-recovery', ['Disaster recovery', 'runbooks']],
-  ['compose', ['Compose', 'runbooks']],
-  ['alerts', ['Alerts', 'runbooks']],
-  ['back-up-and-restore', ['Backups', 'how-to']],
-  ['manage-members', ['Membership', 'how-to']],
+  ['backups', 'Backups and recovery'],
+  ['alerts', 'Alerts'],
+  ['cluster', 'Cluster'],
+  ['compose', 'Compose'],
 ]);
 /** A fenced block, or the lines up to the next blank line, fence or list item. */
 const BLOCK = /^ *```[^]*?^ *```|^.+(?:\n(?! *(?:```|- |\d+\. )).+)*/gm;
@@ -20,7 +19,7 @@ const INLINE = /(`[^`]+`|\*\*[^*]+\*\*|\[[^\]]+\]\([^)]+\))/;
 
 function renderLink(label, target, page) {
   if (/^https?:/.test(target)) return el('a', { href: target, rel: 'noreferrer' }, label);
-  const { pathname, hash } = new URL(target, `file:///docs/${PAGES.get(page)[1]}/${page}.md`);
+  const { pathname, hash } = new URL(target, `file:///docs/operations/${page}.md`);
   const name = /([^/]+)\.md$/.exec(pathname)?.[1];
   if (!PAGES.has(name)) return span('', label, span('muted', ` (${pathname.slice(1)})`));
   return el('a', { href: link('runbook', { page: name, section: hash.slice(1) || null }) }, label);
@@ -57,10 +56,10 @@ function renderBlock(block, page) {
 
 export function runbookView() {
   const element = el('div', { className: 'runbook' });
-  const pages = [...PAGES].map(([page, [title]]) => renderLink(title, '', page));
+  const pages = [...PAGES].map(([page, title]) => renderLink(title, '', page));
 
   async function navigate(parameters) {
-    const page = PAGES.has(parameters.get('page')) ? parameters.get('page') : 'disaster-recovery';
+    const page = PAGES.has(parameters.get('page')) ? parameters.get('page') : 'backups';
     const article = el('article');
     element.replaceChildren(row(pages), article);
     try {
@@ -69,7 +68,7 @@ export function runbookView() {
       const section = document.getElementById(`section-${parameters.get('section')}`);
       (section ?? document.body).scrollIntoView();
     } catch (error) {
-      const advice = `Read docs/${PAGES.get(page)[1]}/${page}.md in the source tree.`;
+      const advice = `Read docs/operations/${page}.md in the source tree.`;
       article.append(span('bad', `Cannot load the runbook: ${error.message} ${advice}`));
     }
   }

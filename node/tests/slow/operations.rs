@@ -1,5 +1,5 @@
-//! Runs every `sh` block of the operations guides and runbooks against real nodes with TLS and
-//! tokens. Each section starts from the cluster that "Create a cluster" builds, and must leave its
+//! Runs every `sh` block of the pages on operations against real nodes with TLS and tokens. Each
+//! section starts from the cluster that "Install and bootstrap" builds, and must leave its
 //! data intact. Sections that need the details of an incident, such as `${prefix:?}`, are left to
 //! `tests/acceptance/drill.py`.
 //!
@@ -33,14 +33,12 @@ use crate::fixture::retry;
 
 /// The pages whose commands are run.
 const GUIDES: &str = concat!(
-    include_str!("../../../docs/how-to/create-a-cluster.md"),
-    include_str!("../../../docs/how-to/manage-members.md"),
-    include_str!("../../../docs/how-to/restart-and-upgrade.md"),
-    include_str!("../../../docs/how-to/rotate-credentials.md"),
-    include_str!("../../../docs/how-to/back-up-and-restore.md"),
-    include_str!("../../../docs/how-to/troubleshoot.md"),
-    include_str!("../../../docs/runbooks/disaster-recovery.md"),
-    include_str!("../../../docs/runbooks/alerts.md"),
+    include_str!("../../../docs/operations/cluster.md"),
+    include_str!("../../../docs/operations/upgrades.md"),
+    include_str!("../../../docs/operations/security.md"),
+    include_str!("../../../docs/operations/backups.md"),
+    include_str!("../../../docs/operations/monitoring.md"),
+    include_str!("../../../docs/operations/alerts.md"),
 );
 /// Title of the section that runs before each of the other sections.
 const SETUP_SECTION_TITLE: &str = "## Install and bootstrap";
@@ -68,6 +66,8 @@ const COVERED_ELSEWHERE: [&str; 6] = [
     "hearth queue",
     "hearth kv delete --prefix hearth/queues/",
 ];
+/// Commands that load a cluster for many seconds, and have their own tests.
+const LOAD_GENERATORS: [&str; 2] = ["hearth bench", "hearth check"];
 /// Timeout for each command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of machines in the initial cluster.
@@ -373,8 +373,10 @@ fn hearth_commands_appear_only_in_sh_blocks() {
             continue;
         };
         let block: Vec<&str> = lines.by_ref().take_while(|line| *line != "```").collect();
-        let hearth_command =
-            block.iter().find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
+        let hearth_command = block
+            .iter()
+            .filter(|line| !LOAD_GENERATORS.iter().any(|command| line.starts_with(command)))
+            .find(|line| line.starts_with("hearth ") || line.starts_with("hearthd "));
         assert!(
             language == "sh" || hearth_command.is_none(),
             "mark this block as sh: {hearth_command:?}"
@@ -400,7 +402,8 @@ fn inline_commands_also_appear_in_sh_blocks() {
     for command in
         sentences.split('`').skip(1).step_by(2).filter(|code| code.starts_with("hearth "))
     {
-        let is_elsewhere = COVERED_ELSEWHERE.iter().any(|other| command.starts_with(other));
+        let mut elsewhere = COVERED_ELSEWHERE.iter().chain(&LOAD_GENERATORS);
+        let is_elsewhere = elsewhere.any(|other| command.starts_with(other));
         assert!(
             is_elsewhere || executed_commands.iter().any(|line| line.starts_with(command)),
             "add this command to an sh block as well: {command}"

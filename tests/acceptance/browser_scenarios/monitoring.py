@@ -159,7 +159,7 @@ def idle_queues(cluster, node, page):
 def runbook(cluster, node, page):
     """the node serves the runbooks, with their exact commands and working links"""
     page.click("Open the runbook")
-    page.shows("Disaster recovery", "article h2")
+    page.shows("Backups and recovery", "article h2")
     select = "(selector, name) => [...document.querySelectorAll(selector)].map(it => it[name])"
     links, targets = set(), set()
     for path in sorted(RUNBOOKS.iterdir(), reverse=True):

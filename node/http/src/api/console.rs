@@ -71,10 +71,9 @@ const FILES: &[(&str, &str)] = embed![
 /// Links to pages of the manual, which an operator needs without internet access.
 const RUNBOOKS: &[(&str, &str)] = embed![
     "runbooks/alerts.txt",
-    "runbooks/back-up-and-restore.txt",
+    "runbooks/backups.txt",
+    "runbooks/cluster.txt",
     "runbooks/compose.txt",
-    "runbooks/disaster-recovery.txt",
-    "runbooks/manage-members.txt",
 ];
 
 errors!(PageErrors: InvalidParameter);
