@@ -1,5 +1,5 @@
 # `docker compose up` starts three nodes, the load balancer and Prometheus. `cluster/up` also starts
-# alerts, dashboards and logs. See docs/how-to/run-with-compose.md. For an application of your own,
+# alerts, dashboards and logs. See docs/operations/compose.md. For an application of your own,
 # cluster/application/compose.yaml publishes its routes instead of Hearth's API.
 #
 # The nodes get every variable in cluster/settings.env from your environment or from .env.

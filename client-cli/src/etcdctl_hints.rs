@@ -74,7 +74,7 @@ pub(crate) fn add_hint(mut error: Error, args: &[OsString]) -> Error {
         }
         None if words.first() == Some(&"migrate") => {
             "save a snapshot with 'etcdctl snapshot save', and restore it with 'hearth backup \
-             restore'; see docs/how-to/switch-from-etcd.md"
+             restore'; see docs/service/etcd.md"
                 .to_owned()
         }
         None => return error,

@@ -3,7 +3,7 @@
 #
 #   COMPOSE_FILE=compose.yaml:cluster/application/compose.yaml
 #
-# Paths are relative to the repository's root. See docs/how-to/run-with-compose.md.
+# Paths are relative to the repository's root. See docs/operations/compose.md.
 
 x-node: &node
   environment:

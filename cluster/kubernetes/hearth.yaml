@@ -1,5 +1,5 @@
 # Generated from the Helm chart by cluster/kubernetes/generate. It needs the secret hearth-credentials.
-# See docs/how-to/deploy-on-kubernetes.md.
+# See docs/operations/kubernetes.md.
 ---
 # Only members and compute-only nodes can reach the peer port.
 apiVersion: networking.k8s.io/v1

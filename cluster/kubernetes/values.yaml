@@ -1,4 +1,4 @@
-# See docs/how-to/deploy-on-kubernetes.md.
+# See docs/operations/kubernetes.md.
 
 # NAME, with which the name of every object starts, is the release's name. In a subchart it is
 # RELEASE-hearth, or RELEASE-ALIAS. Never change it after the installation: the volumes are named after it.

@@ -1,5 +1,5 @@
 # Derives the series that the alerts of etcd's monitoring mixin read. Add this file to `rule_files`
-# if you use those alerts. See docs/how-to/monitor.md#keep-etcds-alerts.
+# if you use those alerts. See docs/operations/monitoring.md#keep-etcds-alerts.
 groups:
   - name: hearth-etcd
     rules:

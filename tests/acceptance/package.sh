@@ -91,8 +91,8 @@ for host in "${hosts[@]}"; do
   eventually "systemd on $host" on "$host" 'systemctl is-active multi-user.target'
 done
 
-from_package=$(blocks docs/how-to/install.md 'Debian package')
-from_archive=$(blocks docs/how-to/install.md Archive)
+from_package=$(blocks docs/getting-started.md 'Debian package')
+from_archive=$(blocks docs/getting-started.md Archive)
 for machine in admin "${hosts[@]}"; do docker cp "$files/." "$name-$machine:/files" >/dev/null; done
 for machine in root@admin host1 host2; do check $machine "cd /files; $from_package"; done
 check host3 "apt-get install procps; cd /files; $from_archive"

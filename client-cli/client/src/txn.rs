@@ -1,7 +1,7 @@
 //! `POST /v1/txn` in full, with reads, an `else` branch and sessions. These types are its JSON, which
 //! is also the file format of `hearth kv txn`. For typed transactions, see [`store`](crate::store).
 
-#![allow(missing_docs, reason = "docs/reference/api.md describes the fields")]
+#![allow(missing_docs, reason = "docs/reference/http.md describes the fields")]
 
 use std::time::Duration;
 

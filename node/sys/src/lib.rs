@@ -1,7 +1,7 @@
 //! System calls and kernel files that differ between Linux and macOS.
 //!
 //! `linux` and `macos` provide the same items. `posix` holds the fallbacks that need no macOS API,
-//! so that their tests also run on Linux. `docs/reference/platforms.md` lists the differences that
+//! so that their tests also run on Linux. `docs/reference/limits.md#platforms` lists the differences that
 //! users can observe.
 
 #[cfg(target_os = "linux")]

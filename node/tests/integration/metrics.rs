@@ -20,8 +20,8 @@ const REFERENCE_HEADER: &str = "\
 
 Every node serves these metrics at `/metrics`, with its name in the label `node`. Label values never
 come from requests, so cardinality is bounded. On Linux, a node also exports the standard
-`process_*` metrics. See [Monitor a cluster](../how-to/monitor.md) for setup and interpretation.
-[Singletons and queues](../concepts/queues.md#metrics), [backfills](../how-to/change-a-table.md#metrics) and [text search](../how-to/search-text.md#operate-it) have further metrics.
+`process_*` metrics. See [Monitor a cluster](../operations/monitoring.md) for setup and interpretation.
+[Singletons and queues](../applications/queues.md#metrics), [backfills](../applications/changing-a-table.md#metrics) and [text search](../applications/lists-and-search.md#operate-it) have further metrics.
 
 | Metric | Type | Labels | Description |
 |---|---|---|---|

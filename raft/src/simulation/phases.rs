@@ -1,4 +1,4 @@
-//! The phases of one seed. They check the two promises of `docs/concepts/failure-modes.md` in the
+//! The phases of one seed. They check the two promises of `docs/operations/failures.md` in the
 //! manner of TigerBeetle's simulator and its liveness mode, while the clients run.
 //!
 //! 1. The operator performs a [`Procedure`] among crashes, partitions and slow disks.

@@ -27,7 +27,7 @@ INVALID = """
     TestDetectTxnOrderViolation TestBalancerUnderServerStopInflightSerializableGetOnRestart
     TestMemberPromote
 """.split()
-# The tests that may fail on Hearth, by reason. docs/reference/etcd.md explains the differences.
+# The tests that may fail on Hearth, by reason. docs/service/etcd.md explains the differences.
 ADMITTED = {
     "a quorum decides the quota, not one member": "TestV3StorageQuotaAPI",
     "watch messages differ in size and header revision": """

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/how-to/switch-from-etcd.md on three simulated kubeadm hosts.
+"""Runs the commands of docs/service/etcd.md on three simulated kubeadm hosts.
 
 A host is a directory and a loopback address, which replace the paths and addresses in the guide.
 The hosts share a working directory, so files need no copying. Only host1 runs an API server.
@@ -15,7 +15,7 @@ from .api_server import ApiServer, Expired, version
 from .kubernetes import all_objects, paged_list, populate
 from .sandbox import beside_hearthd, ensure, ensure_equal, kill, run, wait_until
 
-GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/how-to/switch-from-etcd.md"
+GUIDE = pathlib.Path(__file__).resolve().parents[3] / "docs/service/etcd.md"
 HOSTS = 1, 2, 3
 ETCD_PORT, HEARTH_PORT = 2379, 2479
 PKI = "/etc/kubernetes/pki"

@@ -21,7 +21,7 @@ from .patroni import POSTGRES
 from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, run, wait_until
 
 HERE = pathlib.Path(__file__).resolve().parent
-GUIDE = HERE.parents[2] / "docs/how-to/move-tables.md"
+GUIDE = HERE.parents[2] / "docs/applications/import-and-export.md"
 TABLES = "customer", "payment", "stock"
 # Each query, or a pair of PostgreSQL's and DuckDB's.
 QUERIES = [

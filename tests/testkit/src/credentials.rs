@@ -37,7 +37,7 @@ pub(crate) fn write_token_file(path: &Path) -> Result<()> {
 }
 
 /// Creates the directory `dir` with all credentials for `nodes`, each given as `NAME=HOST`. See
-/// `docs/how-to/create-a-cluster.md`.
+/// `docs/operations/cluster.md`.
 ///
 /// # Errors
 /// Fails if `hearth security init` fails.

@@ -1,6 +1,6 @@
 //! Retry policy. This module only makes decisions and never sends or waits.
 //!
-//! It implements the retry rule of `docs/reference/errors.md`: a rejected request is resent only if
+//! It implements the retry rule of `docs/reference/http.md#errors`: a rejected request is resent only if
 //! the server marks it `retryable`. Without a response, a request with side effects is resent only
 //! if it was never sent, or if the server applies it at most once.
 

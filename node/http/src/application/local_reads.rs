@@ -47,7 +47,7 @@ const COOKIE_ATTRIBUTES: &str = "Max-Age=600; Path=/; HttpOnly; SameSite=Lax";
 ///
 /// A read may miss the writes of *other* clients from the last two seconds. For one that must not, use
 /// `store.current()`. Writes, and requests with a method such as `POST`, stay strictly serializable.
-/// The guide is `docs/concepts/local-reads.md` in the repository.
+/// The guide is `docs/applications/transactions.md#local-reads` in the repository.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LocalReads {
     is_for_all_methods: bool,

@@ -95,7 +95,7 @@ pub fn sse(results: impl Stream<Item = Result<impl LiveResult>> + Send + 'static
 /// live("/topics/rust", { onResult: render, onStale: showWarning });
 /// ```
 ///
-/// The guide is `docs/concepts/live-queries.md` in the repository.
+/// The guide is `docs/applications/live-queries.md` in the repository.
 pub async fn live_script() -> Response {
     let headers = [(CONTENT_TYPE, "text/javascript; charset=utf-8"), (CACHE_CONTROL, "no-cache")];
     (headers, include_str!("live.js")).into_response()

@@ -19,7 +19,7 @@
 //!
 //! `cargo run -- dev` starts three nodes of this program. `--help` lists its settings and
 //! subcommands, and it works with the `hearth` CLI, Prometheus and the deployment files. The tutorial
-//! is `docs/build-an-application.md` in the repository. The package is called `hearthdb`.
+//! is `docs/applications/tutorial.md` in the repository. The package is called `hearthdb`.
 //!
 //! | To | Use |
 //! |---|---|

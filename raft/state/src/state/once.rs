@@ -155,7 +155,7 @@ mod tests {
         assert!(state.idempotency_bytes() < BYTES_MAX * 7 / 8);
     }
 
-    /// The sizes are those in `docs/concepts/exactly-once.md`.
+    /// The sizes are those in `docs/applications/transactions.md#exactly-once-routes`.
     #[test]
     fn counts_only_towards_its_own_budget_until_it_expires() {
         for (result_bytes, memory_bytes) in [(4, 220), (38, 252), (300, 524)] {

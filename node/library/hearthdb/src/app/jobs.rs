@@ -25,7 +25,7 @@ impl App {
     /// So **`Job::transact` commits once, but any other effect may be repeated.**
     ///
     /// The jobs that were running on a node that dies may be the cause. They wait until the quorum could
-    /// survive another death, and fail after three such interruptions. See `docs/concepts/queues.md`.
+    /// survive another death, and fail after three such interruptions. See `docs/applications/queues.md`.
     ///
     /// ```no_run
     /// use hearth::{App, Job, Queue, Result, Table};
@@ -126,7 +126,7 @@ impl App {
     ///
     /// If its node dies, the job may be the cause. The next voter therefore waits for up to 30 seconds,
     /// until the quorum could survive its own death. If that keeps happening, the job also backs off, up
-    /// to ten minutes. See `docs/concepts/queues.md`.
+    /// to ten minutes. See `docs/applications/queues.md`.
     ///
     /// ```
     /// use std::time::Duration;

@@ -67,7 +67,7 @@ impl App {
     ///
     /// A release is its `version` together with its tables, indexes, searches and backfills. Once two later
     /// releases with other declarations have started, it is *stale*, and a node that starts with it runs
-    /// only the store. Versions need not sort. See `docs/how-to/change-a-table.md`.
+    /// only the store. Versions need not sort. See `docs/applications/changing-a-table.md`.
     ///
     /// ```
     /// let app = hearth::App::new(env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
@@ -92,7 +92,7 @@ impl App {
     /// Routes are public unless they have a [`Role`](crate::Role). Handlers and layers can extract a
     /// [`Store`], a [`RequestId`](crate::RequestId), and `ConnectInfo<SocketAddr>`, which honours
     /// `http.proxies`. As in axum, a handler is dropped if its client disconnects, so use
-    /// [`Store::transact`] for writes that belong together. `docs/reference/hosting.md` lists the
+    /// [`Store::transact`] for writes that belong together. `docs/applications/hosting.md` lists the
     /// differences from `axum::serve`.
     ///
     /// ```

@@ -18,7 +18,7 @@ impl App {
     /// **A new release is not ready until it can decode every key and row of its tables.** Otherwise, its
     /// first node logs the rows and waits for their correction, while the previous release keeps serving.
     /// A release that has passed this check skips it at a restart or a rollback. The cluster also
-    /// records the types and defaults of its [columns](App::columns), for tools. See `docs/how-to/change-a-table.md`.
+    /// records the types and defaults of its [columns](App::columns), for tools. See `docs/applications/changing-a-table.md`.
     ///
     /// ```
     /// use hearth::{App, Table};
@@ -101,7 +101,7 @@ impl App {
     ///
     /// Until its indexes are built, a node votes and serves Hearth's API, but is not ready, and runs
     /// neither the router nor jobs. If stored rows are duplicates or lack a field, it logs them, and
-    /// continues once they have been corrected. `docs/concepts/indexes.md` has the details.
+    /// continues once they have been corrected. `docs/applications/indexes.md` has the details.
     ///
     /// The node does not start if `T` lacks one of the fields, `V` does not match them, or an index
     /// on a timestamp, a decimal or a float lacks its cast.
@@ -166,7 +166,7 @@ impl App {
     ///
     /// Backfills and indexes start in the order of their declaration. `name` is for the log, the status
     /// and the metrics. The node does not start unless it is unique, and has 1 to 64 ASCII letters,
-    /// digits, `-`, `_` and `.`. `docs/how-to/change-a-table.md` has the usual changes.
+    /// digits, `-`, `_` and `.`. `docs/applications/changing-a-table.md` has the usual changes.
     pub fn backfill<T, K, C, F>(
         self,
         name: &'static str,

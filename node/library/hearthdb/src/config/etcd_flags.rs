@@ -67,7 +67,7 @@ pub(super) fn advice(name: &str) -> Option<String> {
         }
         None => return None,
     };
-    Some(format!("this is a setting of etcd. {remedy}; see docs/how-to/switch-from-etcd.md"))
+    Some(format!("this is a setting of etcd. {remedy}; see docs/service/etcd.md"))
 }
 
 #[cfg(test)]

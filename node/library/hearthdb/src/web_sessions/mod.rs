@@ -51,7 +51,7 @@ struct Tombstone {
 
 /// Keeps the cookie sessions of `tower-sessions` 0.15 and `axum-login` 0.19, so that every node
 /// recognizes a visitor. They are unrelated to the sessions that hold locks. The guide is
-/// `docs/how-to/log-users-in.md` in the repository.
+/// `docs/applications/hosting.md#log-users-in` in the repository.
 ///
 /// - A session is the key `web_sessions/HASH`. Its ID is a credential, so only the SHA-256 is stored.
 /// - Loads are linearizable, also behind `LocalReads`. A logout takes effect on all nodes at once, and ends

@@ -1,5 +1,5 @@
 //! Sends the same requests to one router under `axum::serve` and under Hearth.
-//! `docs/reference/hosting.md` lists the intended differences.
+//! `docs/applications/hosting.md` lists the intended differences.
 
 use std::future::ready;
 use std::hash::{DefaultHasher, Hash, Hasher};

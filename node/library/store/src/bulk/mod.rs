@@ -54,7 +54,7 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     /// - Elsewhere, the change must be safe to repeat: each changed row has left the list, or a second run of
     ///   `change` alters nothing. A page is checked for that before it commits.
     ///
-    /// `docs/concepts/transactions.md` says how the calls of a job are told apart.
+    /// `docs/applications/transactions.md` says how the calls of a job are told apart.
     ///
     /// # Errors
     /// The first error of `change` or of a transaction ends it. [`Error::rows_done`] has the number of

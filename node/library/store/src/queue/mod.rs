@@ -23,7 +23,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 ///
 /// [`Transaction::enqueue`](crate::Transaction::enqueue) adds a job, and `App::worker` runs it. A
 /// queue needs no creation. Its options are not stored: those of the running worker apply to all
-/// jobs. `docs/concepts/queues.md` has an example.
+/// jobs. `docs/applications/queues.md` has an example.
 pub struct Queue<T> {
     options: QueueOptions,
     payload: PhantomData<fn() -> T>,

@@ -1,4 +1,4 @@
-//! Access control for both APIs. See `docs/concepts/security-model.md`.
+//! Access control for both APIs. See `docs/operations/security.md`.
 //!
 //! A credential only names a [`Principal`] ([`authentication`]), and `Policy::allowed` decides.
 //! The local policy may lag, so a request keeps its [`Authorization`](authorization::Authorization)

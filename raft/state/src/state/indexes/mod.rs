@@ -2,7 +2,7 @@
 //!
 //! A definition is an internal key. Every write derives the row's [terms](crate::state::terms) from
 //! the definitions ([`writes`]), and the leader supplies those of older rows ([`backfill`]). See
-//! `docs/internals/indexes.md`.
+//! `docs/internals/storage.md#secondary-indexes`.
 //!
 //! **Invariants.**
 //! - A term in a record is that of the record's value, in every phase. A build can therefore start

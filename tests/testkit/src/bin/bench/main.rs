@@ -1,4 +1,4 @@
-//! Benchmarks, one per subcommand. `docs/benchmarks.md` has the results.
+//! Benchmarks, one per subcommand. `docs/reference/benchmarks.md` has the results.
 //!
 //! ```text
 //! cargo build --release

@@ -126,7 +126,7 @@ async fn one_of_many_wins(store: Store) -> Result<()> {
     Ok(())
 }
 
-/// The recipe of `docs/how-to/move-tables.md`. The counter becomes a busy key.
+/// The recipe of `docs/applications/import-and-export.md`. The counter becomes a busy key.
 async fn sequence(store: Store) -> Result<()> {
     let sign_up = async || {
         let id = store.transact(async |tx| -> Result<_> {
