@@ -159,11 +159,11 @@ def print_times(
 def print_latencies(data: Dataset, route: str, results: dict[str, Results]) -> None:
     print_header(
         [f"`{route}` beside work on {data.rows:,} {data.shape} rows"],
-        ["Requests per second", "p99, ms", "Baseline's rate", "Baseline's p99", "p99 ÷ baseline"],
+        ["Per second", "Longest, ms", "p99, ms", "Baseline's rate", "Its p99", "p99 ÷ baseline"],
     )
     for name, own in results["Hearth"].items():
-        cells = [f"{own['rate']:,.0f}", f"{own['p99_ms']:.1f}", "", "", ""]
+        cells = [f"{own['rate']:,.0f}", f"{own['max_ms']:.0f}", f"{own['p99_ms']:.1f}", "", "", ""]
         if old := results.get("baseline", {}).get(name):
             ratio = own["p99_ms"] / old["p99_ms"]
-            cells[2:] = f"{old['rate']:,.0f}", f"{old['p99_ms']:.1f}", f"{ratio:.2f}"
+            cells[3:] = f"{old['rate']:,.0f}", f"{old['p99_ms']:.1f}", f"{ratio:.2f}"
         print_row(OPERATIONS[name].label, *cells)
