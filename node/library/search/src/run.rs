@@ -23,10 +23,11 @@ use crate::readers::Readers;
 
 /// Maximum number of rows that a search reads: those of its page, and those that a closure sees.
 const READ_ROWS_MAX: usize = 100_000;
-/// The number of rows beyond the page that a filter first sees, and the factor by which their number grows.
+/// The number of rows beyond the page that a filter first sees.
 const FILTER_FIRST_ROWS: usize = 1000;
+/// The factor by which the number of rows grows with each attempt.
 const FILTER_GROWTH: usize = 10;
-/// Maximum size of the values that it returns, as for the reads of a transaction.
+/// Maximum size of the values that a search returns, as for the reads of a transaction.
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -152,10 +152,10 @@ impl App {
     /// ```
     ///
     /// `change` is an `async |…| { … }` or an `async fn`. It runs in a [transaction](crate::Store::transact)
-    /// with up to 50 rows, so it may run again, and must have no other effect. It can read other
-    /// tables through `tx`, and write them. **If it writes anything, its row must no longer match.** A row
-    /// is therefore converted once each time that a writer stores it unfilled. A row that it leaves alone
-    /// is not written.
+    /// with up to 50 rows, or up to 1,000 while the cluster is idle. It may run again, so it must have no
+    /// other effect. It can read other tables through `tx`, and write them. **If it writes anything, its
+    /// row must no longer match.** A row is therefore converted once each time that a writer stores it
+    /// unfilled. A row that it leaves alone is not written.
     ///
     /// A row *fails* if it breaks that rule, cannot be decoded or becomes a duplicate, or if `change`
     /// returns an error or panics. The node logs it, continues with the others, and retries it every ten

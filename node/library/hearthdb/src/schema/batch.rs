@@ -48,7 +48,7 @@ pub(super) struct BatchWriter {
     pub(super) node: Arc<NodeState>,
     pub(super) guard: ReleaseGuard,
     pub(super) backfill: Arc<dyn Backfill>,
-    /// What must be stale to stop it. Defaults are filled in for as long as their release may serve.
+    /// It stops once this unit is stale. Defaults are filled in for as long as their release may serve.
     pub(super) unit: Unit,
     /// The earlier backfills of the table. They are applied to a row first, because the closure may use
     /// their columns, and their own tasks may not have reached the row yet.

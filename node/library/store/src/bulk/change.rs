@@ -123,7 +123,7 @@ pub(super) struct Visited {
     pub(super) rows: u64,
 }
 
-/// What all transactions of a call share.
+/// The state that all transactions of a call share.
 struct Scope {
     range: KeyRange,
     index: Option<IndexDefinition>,

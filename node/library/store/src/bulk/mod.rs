@@ -75,7 +75,8 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     /// Deletes the rows, and returns their number. This is `DELETE … WHERE`, for any number of rows.
     ///
     /// It follows the rules of [`List::for_each`]: it is atomic if it fits in one transaction, a job continues
-    /// it, and it leaves the rows that were added after its start. It decodes no row.
+    /// it, and it leaves the rows that were added after its start. It decodes no row, and beside requests, its
+    /// pages have up to 500 rows.
     #[track_caller]
     pub fn delete(self) -> impl Future<Output = Result<u64>> {
         delete(self.into_target(), Location::caller())

@@ -20,7 +20,7 @@ pub(super) const DELETE_STEP_ROWS: usize = 500;
 const PAGE_TIME_MAX: Duration = Duration::from_millis(100);
 
 impl Store {
-    /// Like [`Store::transact`], for one of a [`Pages`]. It gives way to ordinary writes.
+    /// Like [`Store::transact`], for the current page of a [`Pages`]. It gives way to ordinary writes.
     #[doc(hidden)]
     pub async fn transact_page<R, E, F>(&self, body: F) -> Result<R, E>
     where
@@ -31,7 +31,8 @@ impl Store {
     }
 }
 
-/// The keys that are left. A page that fails shrinks to a tenth of a step, and the size doubles again after each.
+/// The keys that are left. A page that fails shrinks to at most a tenth of a step, and each finished page
+/// doubles the size again.
 #[derive(Debug)]
 pub struct Pages {
     pub(super) keys: Vec<String>,
