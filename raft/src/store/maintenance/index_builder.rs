@@ -11,7 +11,7 @@ use hearthdb_state::command::index::IndexStep;
 use hearthdb_state::command::op::Op;
 use hearthdb_state::mvcc::values::read_values;
 use hearthdb_state::state::contents::State;
-use hearthdb_state::state::indexes::backfill::RowBatch;
+use hearthdb_state::state::indexes::backfill::{Growth, RowBatch};
 use hearthdb_state::state::indexes::query::{IndexState, IndexStatus};
 use hearthdb_state::state::indexes::{Index, Indexes, Phase, StepSize};
 use hearthdb_state::value_log::ValueDirectory;
@@ -112,7 +112,7 @@ impl IndexBuilder {
         };
         let indexes = batch.indexes.clone();
         let mut is_committed = true;
-        match self.read(batch).await {
+        match self.read(index, batch).await {
             Ok(step) => is_committed = self.propose(index, step).await,
             Err(reason) => {
                 for index in &indexes {
@@ -139,18 +139,35 @@ impl IndexBuilder {
     }
 
     /// Derives the terms of `batch`. An error says why the build must stop, and names the remedy.
-    async fn read(&self, batch: RowBatch) -> Result<IndexStep, String> {
+    async fn read(&self, index: &Index, batch: RowBatch) -> Result<IndexStep, String> {
         if self.capacity.quorum_shortage().is_some() {
             return Err("a node is below storage.disk_free_min. Free up disk space".to_owned());
         }
+        let (step, growth) = self.derive(batch).await?;
+        if self.check_memory(growth.remaining_bytes).is_err() {
+            // The few rows of a step may be far longer than the others.
+            let name = index.definition.internal_name();
+            let remaining_bytes = match self.state.with_state(|it| it.sample_rows(name)).flatten() {
+                Some(sample) => self.derive(sample).await?.1.remaining_bytes,
+                // Another build has become the first of this pass, and checks its own steps.
+                None => 0,
+            };
+            self.check_memory(remaining_bytes.max(growth.step_bytes))?;
+        }
+        Ok(step)
+    }
+
+    async fn derive(&self, batch: RowBatch) -> Result<(IndexStep, Growth), String> {
         let values = read_values(&self.values, &batch.records, true).await.map_err(|error| {
             format!(
                 "{:.2048}. Start all members, or overwrite or delete the key",
                 error.to_string()
             )
         })?;
-        let derived = blocking(move || batch.into_step(&values)).await;
-        let (step, needed_bytes) = derived.map_err(|error| error.to_string())?;
+        blocking(move || batch.into_step(&values)).await.map_err(|error| error.to_string())
+    }
+
+    fn check_memory(&self, needed_bytes: u64) -> Result<(), String> {
         let (bytes_max, (used_bytes, _)) =
             (self.capacity.memory_bytes_max(), self.state.memory_usage());
         let needed_bytes = needed_bytes + needed_bytes.min(bytes_max / HEADROOM_DIVISOR);
@@ -161,7 +178,7 @@ impl IndexBuilder {
                 needed_bytes.div_ceil(1 << 20)
             ));
         }
-        Ok(step)
+        Ok(())
     }
 
     fn log_status(&self, advanced: &Index, log_at: &mut Instant) {

@@ -22,12 +22,23 @@ use crate::state::history::Changes;
 use crate::state::indexes::writes::Conflict;
 use crate::state::indexes::{Index, Phase, StepSize, is_row};
 use crate::state::memory::indexed_bytes;
-use crate::state::record::PinnedRecord;
+use crate::state::record::{PinnedRecord, Record};
 use crate::state::terms::Terms;
 
 /// Maximum number of pairs of duplicates that a failed replacement names. No application has checked its
 /// rows. It decides the result of a step, so a change needs a feature level.
 const REPLACEMENT_DUPLICATES_MAX: usize = 10;
+/// Maximum number of rows in a [sample](State::sample_rows).
+const SAMPLE_ROWS_MAX: usize = 256;
+
+/// The memory that the builds of a [`RowBatch`] need.
+#[derive(Debug, Clone, Copy)]
+pub struct Growth {
+    /// For the rows of the batch.
+    pub step_bytes: u64,
+    /// For all remaining rows, including these, if they are typical.
+    pub remaining_bytes: u64,
+}
 
 /// The next rows of one or more builds.
 pub struct RowBatch {
@@ -44,9 +55,8 @@ pub struct RowBatch {
 }
 
 impl RowBatch {
-    /// Derives the terms from the `values` of [`RowBatch::records`]. Also returns the memory in
-    /// bytes that the rest of the builds need if these rows are typical.
-    pub fn into_step(self, values: &[Bytes]) -> (IndexStep, u64) {
+    /// Derives the terms from the `values` of [`RowBatch::records`].
+    pub fn into_step(self, values: &[Bytes]) -> (IndexStep, Growth) {
         let Self { indexes, records, rows_remaining, level, mut backfill } = self;
         let limits = IndexLimits::at(level);
         let (mut growth_bytes, mut step_bytes, mut rows_read) = (0, 0, 0);
@@ -73,7 +83,8 @@ impl RowBatch {
             LEVEL_13.. => IndexStep::SharedBackfill(backfill),
             _ => IndexStep::Backfill(backfill.into_first()),
         };
-        (step, growth_bytes * rows_remaining / u64::max(rows_read, 1))
+        let remaining_bytes = growth_bytes * rows_remaining / u64::max(rows_read, 1);
+        (step, Growth { step_bytes: growth_bytes, remaining_bytes })
     }
 }
 
@@ -132,14 +143,7 @@ impl State {
         let rows_remaining = self.keys.range(&table).len() as u64;
         let mut rest =
             self.keys.range(&KeyRange { end: next_cursor.clone().or(table.end), ..table });
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        for record in rest.by_ref().take(rows_max).filter(|it| is_row(it.key())) {
-            records.push(self.pin_record(record));
-            bytes += record.key().len() + record.value_bytes();
-            if bytes >= BULK_PAGE_BYTES_MAX {
-                break;
-            }
-        }
+        let records = self.pin_page(rest.by_ref().take(rows_max));
         let backfill = SharedBackfill {
             indexes: indexes.iter().map(|it| it.definition.internal_name().to_owned()).collect(),
             revision: self.revision,
@@ -149,6 +153,29 @@ impl State {
         };
         let indexes = indexes.iter().copied().cloned().collect();
         Some(RowBatch { indexes, records, rows_remaining, level, backfill })
+    }
+
+    /// Like [`State::next_row_batch`], with rows that are spread evenly over the rest of the table. Only its
+    /// [`Growth`] is of use: its step must not be proposed.
+    pub fn sample_rows(&self, internal_name: &str) -> Option<RowBatch> {
+        let batch = self.next_row_batch(internal_name, StepSize::Small)?;
+        let start = batch.backfill.start.clone();
+        let rest = self.keys.range(&KeyRange { start, ..batch.indexes.first()?.table() });
+        let stride = rest.len().div_ceil(SAMPLE_ROWS_MAX).max(1);
+        Some(RowBatch { records: self.pin_page(rest.skip(stride / 2).step_by(stride)), ..batch })
+    }
+
+    /// Pins the rows among `records`, until they fill a page.
+    fn pin_page<'a>(&self, records: impl Iterator<Item = &'a Record>) -> Vec<PinnedRecord> {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for record in records.filter(|it| is_row(it.key())) {
+            page.push(self.pin_record(record));
+            bytes += record.key().len() + record.value_bytes();
+            if bytes >= BULK_PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        page
     }
 
     /// Sets the terms of the rows that are unchanged, and advances the builds for which the step is not

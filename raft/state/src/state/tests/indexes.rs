@@ -385,6 +385,27 @@ fn step_ends_once_its_terms_are_large() {
 }
 
 #[test]
+fn sample_is_not_misled_by_a_long_row() {
+    let long = row("t/0", &format!("{:?}", "x".repeat(2600)));
+    let rows = (1..1000).map(|n| row(&format!("t/{n}"), &n.to_string()));
+    let mut state = at_level(13, rows.chain([long, create(UNIQUE)]));
+    let batches = [state.next_row_batch(UNIQUE, StepSize::Small), state.sample_rows(UNIQUE)];
+    let [step, sample] = batches.map(|batch| {
+        let batch = batch.unwrap();
+        let values = Vec::from_iter(batch.records.iter().map(|it| it.read_uncached().unwrap()));
+        batch.into_step(&values).1
+    });
+    let before_bytes = state.memory_bytes;
+    while state.next_row_batch(UNIQUE, StepSize::Large).is_some() {
+        let op = step_of_size(&state, UNIQUE, StepSize::Large);
+        apply_next(&mut state, op);
+    }
+    let needed_bytes = state.memory_bytes - before_bytes;
+    assert!(step.step_bytes > 2600 && step.remaining_bytes > 10 * needed_bytes, "{step:?}");
+    assert!((needed_bytes / 2..3 * needed_bytes).contains(&sample.remaining_bytes), "{sample:?}");
+}
+
+#[test]
 fn lower_keeps_its_old_rule_until_the_replacement_is_ready() {
     let names =
         [("t/1", "émile"), ("t/2", "Émile"), ("t/3", "иван"), ("t/4", "ИВАН"), ("t/5", "Zoë")];
