@@ -5,7 +5,7 @@ use serde::de::value::{Error, StrDeserializer};
 use snowball_stemmers_rs::{Algorithm, Stemmer};
 use unicode_normalization::UnicodeNormalization;
 
-use crate::words::{Word, words};
+use crate::words::{Word, is_layout, words};
 
 /// A longer word is its own stem. Some stemmers take quadratic time.
 const WORD_BYTES_MAX: usize = 128;
@@ -35,7 +35,7 @@ impl Language {
             stemmer.stem(&word.text).into_owned()
         } else {
             // A stemmer recognizes endings by their accents, so it needs the original.
-            let letters = original.nfkc().filter(|it| *it != '\u{ad}');
+            let letters = original.nfkc().filter(|it| !is_layout(*it));
             stemmer.stem(&String::from_iter(letters).to_lowercase()).into_owned()
         };
         if stem == word.text {

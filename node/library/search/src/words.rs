@@ -7,7 +7,7 @@ use unicode_normalization::char::is_combining_mark;
 
 /// Raise this whenever a text gets other words or stems, as by another release of the stemmers. Every index
 /// is then rebuilt.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 #[derive(Debug)]
 pub(crate) struct Word {
@@ -67,7 +67,10 @@ pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
         };
         if original.is_ascii() {
             append(original.to_ascii_lowercase());
-        } else if original != SOFT_HYPHEN {
+        } else if matches!(original, '™' | '℠') {
+            // Their letters would become a part of the name before them.
+            append(' ');
+        } else if !is_layout(original) {
             original.nfkd().flat_map(fold_case).nfkd().for_each(append);
         }
     }
@@ -102,7 +105,11 @@ fn ends_with_sign(text: &str, gap_start: usize) -> bool {
     false
 }
 
-const SOFT_HYPHEN: char = '\u{ad}';
+/// Returns whether a character only affects how its word is drawn: the soft hyphen, the Arabic tatweel, and the
+/// joiners.
+pub(crate) fn is_layout(character: char) -> bool {
+    matches!(character, '\u{ad}' | '\u{640}' | '\u{200d}' | '\u{2060}')
+}
 
 /// Only the detour through upper case turns `ß` into `ss`, and `ς` into `σ`.
 fn fold_case(character: char) -> impl Iterator<Item = char> {
@@ -111,9 +118,17 @@ fn fold_case(character: char) -> impl Iterator<Item = char> {
     upper.flat_map(char::to_lowercase).chain(kept.xor(Some(character)))
 }
 
-/// Returns whether a mark is an accent, or only selects a glyph. The others are vowels, as in Hindi.
+/// Returns whether visitors leave a mark out. The others are a part of the spelling, as the vowels of Hindi are.
 fn is_ignored(mark: char) -> bool {
-    matches!(mark, '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}')
+    matches!(
+        mark,
+        // Accents, and the selectors of glyphs
+        '\u{300}'..='\u{36f}' | '\u{fe00}'..='\u{fe0f}' | '\u{e0100}'..='\u{e01ef}'
+        // Hebrew
+        | '\u{591}'..='\u{5bd}' | '\u{5bf}' | '\u{5c1}' | '\u{5c2}' | '\u{5c7}'
+        // Arabic
+        | '\u{64b}'..='\u{65f}' | '\u{670}'
+    )
 }
 
 /// Returns whether the script has no spaces, so that each character counts as a word.
@@ -146,7 +161,10 @@ fn splits_and_folds() {
         ("が か", "か\u{3099} か"),
         ("काम कम", "काम कम"),
         ("น้ำ", "น้\u{e4d} า"),
-        ("ب\u{651}\u{64e} ب\u{64e}\u{651}", "ب\u{64e}\u{651} ب\u{64e}\u{651}"),
+        ("क\u{94d}\u{93c} क\u{93c}\u{94d}", "क\u{93c}\u{94d} क\u{93c}\u{94d}"),
+        ("مُحَمَّد أحمد مـــرحبا", "محمد احمد مرحبا"),
+        ("שָׁלוֹם", "שלום"),
+        ("Windows™11 Java® co\u{2060}op क्\u{200d}ष", "windows 11 java coop क्ष"),
         ("\u{301} ❤\u{fe0f} \0 ¶", ""),
     ] {
         let found = Vec::from_iter(words(text).into_iter().map(|word| word.text));
