@@ -9,11 +9,12 @@
 //! | `scopes` | An ID for each scope |
 //! | `rows` | The [terms](StoredRow) of each row. Its ID is that of its scope, and 32 bits for the row |
 //! | `columns` | For each column, the number of rows that have its field |
-//! | `postings` | For each term in each column of each scope, a [bitmap](ids) of the rows that have it |
+//! | `postings` | For each term in each column of each scope, a [bitmap](ids) of the rows that have it, in [chunks](postings) |
 //! | `words` | The FTS5 index of the fields with text, if there are any |
 
 mod ids;
 mod pager;
+mod postings;
 mod scope;
 pub(crate) mod select;
 mod write;
@@ -29,12 +30,11 @@ use hearthdb_state::command::key::Key;
 use rusqlite::{Connection, OpenFlags, OptionalExtension};
 
 use crate::definition::{Definition, NAME_POSITION};
-use crate::file::ids::Block;
 use crate::file::write::Batch;
 use crate::words;
 
 /// Raise this whenever the tables change. Every index is then rebuilt.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 const FILE_NAME: &str = "index.sqlite";
 /// Growth of the write-ahead log at which the writer waits for the readers, in order to empty it. SQLite
 /// does so only when there are none.
@@ -169,7 +169,7 @@ impl Writer {
              CREATE TABLE rows (id INTEGER PRIMARY KEY, text_hash, present, {}, UNIQUE (terms0));
              CREATE TABLE columns (position INTEGER PRIMARY KEY, row_count);
              CREATE TABLE postings (
-                 scope_id, position, term, block, ids, PRIMARY KEY (scope_id, position, term, block)
+                 scope_id, position, term, block, chunk, PRIMARY KEY (scope_id, position, term, block)
              ) WITHOUT ROWID;",
             term_names(&definition)
         ))?;
@@ -286,14 +286,19 @@ fn columns_match_rows(connection: &Connection) -> rusqlite::Result<bool> {
         row.count_fields(&mut counts, -1);
         row.postings().for_each(|(position, term)| toggle((row.id, position, term)));
     }
-    let mut postings = connection.prepare("SELECT * FROM postings")?;
-    let mut postings = postings.query([])?;
-    while let Some(posting) = postings.next()? {
-        let scope_id = posting.get(0)?;
-        let position = posting.get(1)?;
-        let term = posting.get_ref(2)?.as_blob()?;
-        let block = Block { number: posting.get(3)?, encoded: posting.get_ref(4)?.as_blob()? };
-        block.ids().for_each(|id| toggle((row_id(scope_id, id), position, term)));
+    let mut chunks = connection.prepare("SELECT * FROM postings")?;
+    let mut chunks = chunks.query([])?;
+    while let Some(chunk) = chunks.next()? {
+        let scope_id = chunk.get(0)?;
+        let position = chunk.get(1)?;
+        let key = (chunk.get_ref(2)?.as_blob()?, chunk.get::<_, u32>(3)?);
+        let postings = postings::decode(chunk.get_ref(4)?.as_blob()?)?;
+        if postings.last().map(|(term, block)| (*term, block.number)) != Some(key) {
+            return Ok(false);
+        }
+        for (term, block) in postings {
+            block.ids().for_each(|id| toggle((row_id(scope_id, id), position, term)));
+        }
     }
     Ok(difference == 0 && counts.values().all(|count| *count == 0))
 }
@@ -387,6 +392,33 @@ fn a_used_connection_tells_later_writes_from_damage() {
 }
 
 #[test]
+fn chunks_grow_split_and_vanish() {
+    use rand::RngExt;
+
+    let random = &mut hearthdb_testkit::seed::rng(7);
+    let directory = tempfile::tempdir().unwrap();
+    let definition = Definition { columns: &["title"], ..Definition::default() };
+    let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
+    let chunks =
+        |it: &Writer| read_number(&it.connection, "SELECT count(*) FROM postings").unwrap();
+    for _ in 0..30 {
+        let changes = (0..random.random_range(1..100)).map(|_| {
+            let title = "long".repeat(if random.random_bool(0.02) { 300 } else { 0 });
+            let json = format!(r#"{{"title":"{}{title}"}}"#, random.random_range(0..300));
+            let key = format!("{}", random.random_range(0..500));
+            (key.as_str().into(), random.random_bool(0.8).then(|| json.into()))
+        });
+        writer.write(&Vec::from_iter(changes)).unwrap();
+        writer.commit(Some(1)).unwrap();
+        verify(&writer.connection).unwrap();
+    }
+    assert!((10..writer.size.rows / 2).contains(&chunks(&writer)), "{}", chunks(&writer));
+    let deletes = (0..500).map(|key| (key.to_string().as_str().into(), None));
+    writer.write(&Vec::from_iter(deletes)).unwrap();
+    assert_eq!(chunks(&writer), 0);
+}
+
+#[test]
 fn a_changed_posting_or_count_is_damage() {
     let directory = tempfile::tempdir().unwrap();
     let definition = Definition { columns: &["tags[]"], ..Definition::default() };
@@ -396,7 +428,8 @@ fn a_changed_posting_or_count_is_damage() {
     verify(&writer.connection).unwrap();
     for damage in [
         "UPDATE columns SET row_count = 0",
-        "UPDATE columns SET row_count = 1; UPDATE postings SET ids = x'0003' WHERE position = 1",
+        "UPDATE columns SET row_count = 1; UPDATE postings SET block = 1 WHERE position = 1",
+        "DELETE FROM postings WHERE position = 1",
     ] {
         writer.connection.execute_batch(damage).unwrap();
         assert!(verify(&writer.connection).unwrap_err().to_string().contains("a column differs"));

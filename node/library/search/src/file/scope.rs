@@ -6,11 +6,12 @@ use std::slice;
 use rusqlite::{Connection, Statement, params};
 
 use super::ids::Block;
+use super::postings::decode;
 use super::row_id;
 use crate::condition::TermRange;
 
-/// A [lookup](Scope::lookup) of one row takes as long as this many steps of a [scan](Scope::scan).
-pub(super) const LOOKUP_STEPS: usize = 10;
+/// A [lookup](Scope::lookup) of one row takes as long as a [scan](Scope::scan) of this many postings.
+pub(super) const LOOKUP_STEPS: usize = 64;
 
 /// A connection within a transaction, and the ID of a scope.
 #[derive(Clone, Copy)]
@@ -45,17 +46,32 @@ impl<'a> Scope<'a> {
         is_descending: bool,
         mut visit: impl FnMut(&[u8], Block<'_>) -> rusqlite::Result<ControlFlow<()>>,
     ) -> rusqlite::Result<bool> {
+        const CHUNKS: &str = "SELECT chunk FROM postings WHERE scope_id = ?1 AND position = ?2";
+        // A range is in the chunks that end within it, and in the one that follows them.
         let direction = if is_descending { "DESC" } else { "ASC" };
-        let mut statement = self.connection.prepare(&format!(
-            "SELECT term, block, ids FROM postings
-             WHERE scope_id = ? AND position = ? AND term >= ? AND term < ? ORDER BY term {direction}"
+        let within = self.connection.prepare(&format!(
+            "{CHUNKS} AND term >= ?3 AND term < ?4 ORDER BY term {direction}, block {direction}"
         ))?;
+        let following = self
+            .connection
+            .prepare(&format!("{CHUNKS} AND term >= ?4 ORDER BY term, block LIMIT 1"))?;
+        let mut statements = if is_descending { [following, within] } else { [within, following] };
         for terms in ranges {
-            let mut rows = statement.query(params![self.id, position, terms.start, terms.end])?;
-            while let Some(row) = rows.next()? {
-                let block = Block { number: row.get(1)?, encoded: row.get_ref(2)?.as_blob()? };
-                if visit(row.get_ref(0)?.as_blob()?, block)?.is_break() {
-                    return Ok(false);
+            for statement in &mut statements {
+                let mut rows =
+                    statement.query(params![self.id, position, terms.start, terms.end])?;
+                while let Some(row) = rows.next()? {
+                    let mut postings = decode(row.get_ref(0)?.as_blob()?)?;
+                    postings.truncate(postings.partition_point(|(term, _)| **term < *terms.end));
+                    postings.drain(..postings.partition_point(|(term, _)| **term < *terms.start));
+                    if is_descending {
+                        postings.reverse();
+                    }
+                    for (term, block) in postings {
+                        if visit(term, block)?.is_break() {
+                            return Ok(false);
+                        }
+                    }
                 }
             }
         }

@@ -6,10 +6,11 @@ use std::iter;
 use bytes::Bytes;
 use hearthdb_state::command::key::Key;
 use rusqlite::types::Value as SqlValue;
-use rusqlite::{Connection, OptionalExtension, Statement, params, params_from_iter};
+use rusqlite::{Connection, OptionalExtension, Statement, params_from_iter};
 use serde_json::Value;
 
 use super::ids::Block;
+use super::postings::{self, PostingKey};
 use super::{
     IndexSize, SKIPPED_SCOPE_ID, StoredRow, TERM_SEPARATOR, field_names, find_scope, row_id,
     split_row_id, term_names,
@@ -19,9 +20,6 @@ use crate::definition::Definition;
 
 /// Maximum number of skipped rows that are logged, and of invalid values.
 const LOGGED_ROWS_MAX: u64 = 10;
-
-/// The primary key of the table `postings`: the scope, the position, the term and the block.
-type PostingKey = (i64, u8, Vec<u8>, u32);
 
 /// The changes of one call. Those of `rows` are made at once, and the others by [`Batch::finish`].
 pub(super) struct Batch<'a> {
@@ -203,7 +201,7 @@ impl<'a> Batch<'a> {
     }
 
     pub(super) fn finish(mut self) -> rusqlite::Result<()> {
-        self.write_postings()?;
+        postings::toggle(self.connection, &self.toggled_ids)?;
         self.write_field_counts()?;
         if !self.definition.fields.is_empty() {
             self.write_texts()?;
@@ -213,26 +211,6 @@ impl<'a> Batch<'a> {
         for scope_id in std::mem::take(&mut self.vacated_scopes) {
             if self.last_id(scope_id)?.is_none() {
                 self.connection.execute("DELETE FROM scopes WHERE id = ?", [scope_id])?;
-            }
-        }
-        Ok(())
-    }
-
-    fn write_postings(&self) -> rusqlite::Result<()> {
-        const KEY: &str = "scope_id = ? AND position = ? AND term = ? AND block = ?";
-        let prepare = |sql: &str| self.connection.prepare(sql);
-        let mut find = prepare(&format!("SELECT ids FROM postings WHERE {KEY}"))?;
-        let mut delete = prepare(&format!("DELETE FROM postings WHERE {KEY}"))?;
-        let mut put = prepare("REPLACE INTO postings VALUES (?, ?, ?, ?, ?)")?;
-        let changed = self.toggled_ids.iter().filter(|(_, ids)| !ids.is_empty());
-        for ((scope_id, position, term, number), ids) in changed {
-            let key = params![scope_id, position, term, number];
-            let old: Option<Vec<u8>> = find.query_row(key, |row| row.get(0)).optional()?;
-            let new = Block { number: *number, encoded: &old.unwrap_or_default() }.toggled(ids);
-            if new.is_empty() {
-                delete.execute(key)?;
-            } else {
-                put.execute(params![scope_id, position, term, number, new])?;
             }
         }
         Ok(())

@@ -41,7 +41,7 @@ async fn rows_that_are_too_large_to_sort_in_memory_keep_their_order() -> Result<
     let cluster = Cluster::start_with(1, app, config()).await.unwrap();
     let store = cluster.store(0);
     // With so many other rows, a sort is the first choice.
-    put_all(&store, (100..1000).map(|id| (id, note(0, ""))).collect()).await;
+    put_all(&store, (100..3000).map(|id| (id, note(0, ""))).collect()).await;
     for id in 0..40 {
         let title = if id == 7 { "a" } else { "b" }.repeat(256 << 10);
         store.put(NOTES.key(id), &note(1, &title)).await?;

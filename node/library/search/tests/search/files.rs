@@ -183,7 +183,7 @@ async fn damage_while_the_node_runs_shows_no_row_of_another_scope() {
 
     machine.change_files(|file| {
         let connection = rusqlite::Connection::open(file).unwrap();
-        connection.execute("UPDATE postings SET ids = 7", []).unwrap();
+        connection.execute("UPDATE postings SET chunk = x'01'", []).unwrap();
     });
     assert_eq!(find(1).await.unwrap_err().code(), Code::IndexUnavailable);
     wait_until("the next build", async || find(1).await.is_ok_and(|hits| hits.len() == 1)).await;
