@@ -39,6 +39,8 @@ use crate::readers::Readers;
 const DIRECTORY: &str = "search";
 /// Without saving its revision, the file of an idle table would fall behind the compaction.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between the commits of a scan. Each writes the pages that have changed, which are often the same.
+const SCAN_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const VERIFY_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -268,6 +270,7 @@ impl<'a> OpenIndex<'a> {
     /// Writes the rows that the table has now.
     async fn scan(&mut self) -> anyhow::Result<()> {
         let mut pass = TablePass::begin(self.raft, &self.indexer.definition.table)?;
+        let mut committed_at = Instant::now();
         while let Some(rows) = pass.next_page(self.raft)? {
             ensure!(
                 !self.raft.is_disk_low(),
@@ -276,9 +279,12 @@ impl<'a> OpenIndex<'a> {
             self.scanned_revision = pass.revision;
             self.ready_revision = pass.revision;
             self.write(rows).await?;
-            self.commit(0).await?;
+            if committed_at.elapsed() >= SCAN_COMMIT_INTERVAL {
+                self.commit(0).await?;
+                committed_at = Instant::now();
+            }
         }
-        Ok(())
+        self.commit(0).await
     }
 
     /// Applies the changes of the table until that fails, or the node stops.

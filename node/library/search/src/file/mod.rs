@@ -151,6 +151,8 @@ impl Writer {
         size: IndexSize,
     ) -> anyhow::Result<Self> {
         connection.busy_timeout(READERS_TIMEOUT)?;
+        // Searches wait while a checkpoint syncs, so there is one for 16 MB instead of 4. The cache has 8 MB.
+        connection.execute_batch("PRAGMA wal_autocheckpoint = 4000; PRAGMA cache_size = -8000")?;
         let log_path = directory.join(format!("{FILE_NAME}-wal"));
         Ok(Self { connection, definition, log_path, emptied_log_bytes: 0, size, invalid_values: 0 })
     }
