@@ -302,6 +302,7 @@ mod tests {
             (r#""a b" "b c" -d"#, None, "a, b c d a", "a, b c"),
             ("東京 都", None, "北京と東京都", "東京都"),
             ("rm -rf", None, "rm -rf, RF", "rm|rf"),
+            ("서울 ", english(), "서운 서울에서", "서울"),
             ("1 2", None, "½", "½"),
             ("compilers runni", english(), "Running, run, compiled", "Running|compiled"),
             (r#""logs entries" "#, english(), "log entry, entry log", "log entry"),

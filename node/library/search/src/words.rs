@@ -7,7 +7,7 @@ use unicode_normalization::char::is_combining_mark;
 
 /// Raise this whenever a text gets other words or stems, as by another release of the stemmers. Every index
 /// is then rebuilt.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 #[derive(Debug)]
 pub(crate) struct Word {
@@ -50,7 +50,9 @@ pub(crate) fn for_each_word(text: &str, mut visit: impl FnMut(Word)) {
     for (start, original) in text.char_indices() {
         let end = start + original.len_utf8();
         let mut append = |character: char| {
-            if character.is_ascii() || !is_combining_mark(character) {
+            let is_attached = !character.is_ascii()
+                && (is_combining_mark(character) || is_complete && ends_syllable(character));
+            if !is_attached {
                 if is_complete || is_unspaced(character) || !character.is_alphanumeric() {
                     finish(current.take());
                 }
@@ -131,12 +133,20 @@ fn is_ignored(mark: char) -> bool {
     )
 }
 
-/// Returns whether the script has no spaces, so that each character counts as a word.
+/// Returns whether a character is the vowel or the final consonant of a decomposed Korean syllable.
+fn ends_syllable(character: char) -> bool {
+    matches!(character, '\u{1160}'..='\u{11ff}')
+}
+
+/// Returns whether the script has no spaces, so that each character counts as a word. Korean has none before
+/// its particles.
 fn is_unspaced(character: char) -> bool {
     matches!(
         character,
         // Thai and Lao, Myanmar, Khmer
         '\u{e00}'..='\u{eff}' | '\u{1000}'..='\u{109f}' | '\u{1780}'..='\u{17ff}'
+        // The first letter of a Korean syllable
+        | '\u{1100}'..='\u{115f}'
         // Kana, and Chinese characters
         | '\u{3005}'..='\u{30ff}' | '\u{31f0}'..='\u{31ff}'
         | '\u{3400}'..='\u{9fff}' | '\u{f900}'..='\u{faff}' | '\u{20000}'..='\u{3ffff}'
@@ -158,6 +168,7 @@ fn splits_and_folds() {
         ("café cafe\u{301} ﬁn Ｒａｆｔ hy\u{ad}phen", "cafe cafe fin raft hyphen"),
         ("ᾳ α\u{345}", "α α"),
         ("東京タワーto京", "東 京 タ ワ ー to 京"),
+        ("서울a", "\u{1109}\u{1165} \u{110b}\u{116e}\u{11af} a"),
         ("が か", "か\u{3099} か"),
         ("काम कम", "काम कम"),
         ("น้ำ", "น้\u{e4d} า"),
