@@ -14,14 +14,16 @@ const WORD_BYTES_MAX: usize = 128;
 pub(crate) struct Language(Algorithm);
 
 impl Language {
-    /// Finds a language by its English name, such as `german`. The error lists all names.
+    /// Finds a language by its English name, such as `german`.
     pub(crate) fn named(name: &str) -> Result<Self, String> {
         let mut variant = name.to_owned();
         if let Some(first) = variant.get_mut(..1) {
             first.make_ascii_uppercase();
         }
         let algorithm = Algorithm::deserialize(StrDeserializer::<Error>::new(&variant));
-        algorithm.map(Self).map_err(|error| error.to_string().replace("variant", "language"))
+        algorithm.map(Self).map_err(|_| {
+            format!("the language {name:?} is unknown. Write its English name, such as \"german\"")
+        })
     }
 
     /// Returns the stem of a `word` of `text`, with the same folding as words have.

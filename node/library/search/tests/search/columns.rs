@@ -178,7 +178,7 @@ fn invalid_columns_are_refused() {
         (search(&["priority::lower"]), "Remove the cast"),
         (search(&["title", "title::lower"]), "twice"),
         (search(&["title"; 33]), "33 columns; the limit is 32"),
-        (search(&["title"]).language("klingon"), "unknown language `Klingon`, expected one of"),
+        (search(&["title"]).language("klingon"), r#"the language "klingon" is unknown"#),
     ] {
         let error = search.declaration().err().unwrap();
         assert!(error.contains(expected), "{error}");
