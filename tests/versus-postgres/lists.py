@@ -1,5 +1,6 @@
 """Compares nine list pages of a feed reader with PostgreSQL, and what their indexes cost."""
 
+import os
 import sys
 import time
 from argparse import Namespace
@@ -82,6 +83,7 @@ def lists(bed: Testbed, options: Namespace) -> list[Service]:
             seconds = build_on_hearth(hearth, stage), build_on_postgres(postgres, statements)
             print_pair([stage, "Build, s"], *seconds)
             print_pair([stage, "Disk, MB"], hearth_disk_mb(hearth), postgres_disk_mb(postgres))
+        os.sync()
         for label, route in WRITES.items():
             hearth_us = write_us(hearth, route, options, BARRIERS.get(stage))
             postgres_us = write_us(on_postgres, route, options, None)
