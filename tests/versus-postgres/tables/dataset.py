@@ -92,7 +92,7 @@ class Dataset:
         """Checks the result of `GROUP_BY`, as CSV."""
         groups = (range(topic, self.rows, TOPICS) for topic in range(min(TOPICS, self.rows)))
         expected = {f"{it[0]},{len(it)},slug-{max(map(str, it))}" for it in groups}
-        lines = output.decode().splitlines()
+        lines = output.decode().replace('"', "").splitlines()
         ensure_equal("the groups", {line for line in lines if "slug-" in line}, expected)
 
     def check_totals(self, totals: list[int]) -> None:
