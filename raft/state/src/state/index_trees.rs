@@ -17,6 +17,7 @@ use imbl::OrdMap;
 
 use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
+use crate::state::key_index::lookahead::Lookahead;
 use crate::state::key_index::{KeyIndex, KeyIter, Order};
 use crate::state::record::Record;
 use crate::state::terms::{IndexId, Terms};
@@ -147,6 +148,20 @@ impl State {
     pub fn index_tree(&self, id: IndexId) -> &KeyIndex {
         static EMPTY: LazyLock<KeyIndex> = LazyLock::new(KeyIndex::default);
         self.index_trees.by_id.get(&id).unwrap_or(&EMPTY)
+    }
+
+    /// Adds the index entries of `record`, which is about to be replaced or removed, to `lookahead`.
+    pub(super) fn expect_entries<'a>(&'a self, lookahead: &mut Lookahead<'a>, record: &Record) {
+        for (id, term) in record.terms() {
+            lookahead.revisit(self.index_tree(id), term, record.key());
+        }
+    }
+
+    /// Loads the index entries of `records`, which are about to be replaced or removed.
+    pub(super) fn load_entries(&self, records: &[Record]) {
+        let mut lookahead = Lookahead::default();
+        records.iter().for_each(|record| self.expect_entries(&mut lookahead, record));
+        lookahead.load();
     }
 
     /// Replaces the terms of `key`, if it exists, without a revision or an event.

@@ -21,6 +21,7 @@ use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::indexes::writes::Conflict;
 use crate::state::indexes::{Index, Phase, StepSize, is_row};
+use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
 use crate::state::memory::indexed_bytes;
 use crate::state::record::{PinnedRecord, Record};
 use crate::state::terms::Terms;
@@ -189,7 +190,12 @@ impl State {
         if builds.is_empty() {
             return Reply::PreconditionFailed { current: None };
         }
-        for (key, terms) in backfill.rows {
+        let mut rows = backfill.rows.into_iter();
+        for number in 0_usize.. {
+            if number.is_multiple_of(LOOKAHEAD_ROWS) {
+                self.load_step_rows(&builds, rows.as_slice());
+            }
+            let Some((key, terms)) = rows.next() else { break };
             let unchanged = self.get(&key).filter(|record| record.revision <= backfill.revision);
             let Some(record) = unchanged else { continue };
             let record = record.clone();
@@ -216,6 +222,21 @@ impl State {
             self.set_phase(changes, &index, &phase);
         }
         Reply::Written { created: false }
+    }
+
+    /// Loads the index entries of the first `rows`, and the places of their new ones.
+    fn load_step_rows(&self, builds: &[Build], rows: &[(Key, Vec<Option<DerivedTerm>>)]) {
+        let mut lookahead = Lookahead::default();
+        for (key, terms) in rows.iter().take(LOOKAHEAD_ROWS) {
+            let Some(record) = self.get(key) else { continue };
+            self.expect_entries(&mut lookahead, record);
+            for build in builds {
+                if let Some(Ok(term)) = build.term(terms) {
+                    lookahead.search(self.index_tree(build.index.id), term.as_bytes(), key);
+                }
+            }
+        }
+        lookahead.load();
     }
 
     fn current_builds(&self, backfill: &SharedBackfill) -> Vec<Build> {

@@ -17,6 +17,7 @@ pub mod query;
 mod replacement;
 pub(super) mod writes;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use hearthdb_io::codec;
@@ -32,6 +33,7 @@ use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::history::Changes;
 pub use crate::state::indexes::catalog::Indexes;
+use crate::state::key_index::lookahead::LOOKAHEAD_ROWS;
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
 
@@ -199,7 +201,7 @@ impl State {
         let named = self.indexes.named(name).to_vec();
         for index in &named {
             self.set_phase(changes, index, &Phase::Dropping);
-            self.strip_index(index, StepSize::Small.rows_max(), usize::MAX);
+            self.strip_first_entries(index);
         }
         Reply::Deleted { existed: !named.is_empty() }
     }
@@ -224,12 +226,8 @@ impl State {
                 let phase = Phase::Failed { reason, rows: Vec::new(), revision: self.revision };
                 self.set_phase(changes, &index, &phase);
             }
-            (Phase::Dropping, IndexStep::Strip) => {
-                self.strip_index(&index, StepSize::Small.rows_max(), usize::MAX);
-            }
-            (Phase::Dropping, IndexStep::StripRows(rows)) => {
-                self.strip_index(&index, rows.into(), STRIP_BYTES_MAX);
-            }
+            (Phase::Dropping, IndexStep::Strip) => self.strip_first_entries(&index),
+            (Phase::Dropping, IndexStep::StripRows(rows)) => self.strip_rows(&index, rows.into()),
             (_, IndexStep::Replace) => {
                 let definition = self.due_replacement(&index);
                 return definition.map_or(outdated, |it| self.declare_index(changes, it));
@@ -240,15 +238,51 @@ impl State {
     }
 
     /// Removes the first entries of `index`, and its definition if none is left.
-    fn strip_index(&mut self, index: &Index, rows_max: usize, bytes_max: usize) {
-        let mut bytes = 0;
-        for record in Vec::from_iter(self.index_tree(index.id).iter().take(rows_max).cloned()) {
+    fn strip_first_entries(&mut self, index: &Index) {
+        let entries = self.index_tree(index.id).iter().take(StepSize::Small.rows_max());
+        for record in Vec::from_iter(entries.cloned()) {
             self.replace_terms(&record, &record.terms_with(index.id, None));
-            bytes += record.key().len() + record.encoded_terms().len();
-            if bytes >= bytes_max {
+        }
+        self.remove_if_stripped(index);
+    }
+
+    /// Removes up to `rows_max` rows from `index` and from the other indexes that are being dropped, and the
+    /// definition of `index` if no entry is left.
+    ///
+    /// It takes the row of the first entry, and continues in the order of the keys for as long as the rows
+    /// are in `index`. Their records are neighbours in memory. Freeing them in the order of the index
+    /// would scatter the survivors, which the node would then move.
+    fn strip_rows(&mut self, index: &Index, mut rows_max: usize) {
+        let indexes = self.indexes.iter().filter(|other| other.phase == Phase::Dropping);
+        let dropping = BTreeSet::from_iter(indexes.map(|other| other.id));
+        let mut bytes = 0;
+        while rows_max > 0
+            && let Some(first) = self.index_tree(index.id).iter().next()
+        {
+            let later = self.keys.range(&KeyRange { start: first.key().into(), end: None });
+            let run = later.take(rows_max).take_while(|record| record.term(index.id).is_some());
+            let run = run.take_while(|record| {
+                let has_capacity = bytes < STRIP_BYTES_MAX;
+                bytes += record.key().len() + record.encoded_terms().len();
+                has_capacity
+            });
+            let run = Vec::from_iter(run.cloned());
+            if run.is_empty() {
                 break;
             }
+            rows_max -= run.len();
+            for group in run.chunks(LOOKAHEAD_ROWS) {
+                self.load_entries(group);
+                for record in group {
+                    let kept = record.terms().filter(|(id, _)| !dropping.contains(id));
+                    self.replace_terms(record, &kept.collect());
+                }
+            }
         }
+        self.remove_if_stripped(index);
+    }
+
+    fn remove_if_stripped(&mut self, index: &Index) {
         if self.index_tree(index.id).is_empty() {
             self.set_internal(index.key(), None);
         }

@@ -11,9 +11,10 @@ use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::indexes::{Index, Indexes, Phase, is_row};
+use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
 use crate::state::terms::{IndexId, Terms};
 
-/// The indexed rows that a command has written, each with the error of its last value, if any.
+/// The rows that a command has written and that may violate an index, each with the error of its last value, if any.
 pub(crate) type IndexedRows = BTreeMap<(IndexId, Key), (Arc<Index>, Option<TermError>)>;
 
 /// The way in which a row violates an index.
@@ -64,7 +65,11 @@ impl State {
         let terms = self.indexes.maintained(key).filter_map(|index| {
             let term = index.definition.term_within(value, limits);
             let error = term.as_ref().err().copied();
-            written.insert((index.id, key.clone()), (Arc::clone(index), error));
+            if index.definition.is_unique() || error.is_some() {
+                written.insert((index.id, key.clone()), (Arc::clone(index), error));
+            } else {
+                written.remove(&(index.id, key.clone()));
+            }
             Some((index.id, term.ok()??))
         });
         terms.collect()
@@ -79,16 +84,33 @@ impl State {
             return Ok(());
         }
         let mut failures = BTreeMap::new();
-        for ((id, key), (index, error)) in std::mem::take(&mut changes.indexed_rows) {
-            let conflict = match error {
-                Some(error) => self.get(&key).map(|_| Conflict::InvalidValue(error.to_string())),
-                None => self.find_duplicate(&index, &key),
-            };
-            let Some(conflict) = conflict else { continue };
-            if index.phase == Phase::Ready {
-                return Err(conflict.into_violation(&index, key));
+        let mut rows = std::mem::take(&mut changes.indexed_rows).into_iter();
+        while rows.len() > 0 {
+            let group = rows.by_ref().take(LOOKAHEAD_ROWS);
+            let group =
+                Vec::from_iter(group.map(|((id, key), row)| (id, self.get(&key), key, row)));
+            if group.len() == LOOKAHEAD_ROWS {
+                let mut lookahead = Lookahead::default();
+                for (id, record, ..) in &group {
+                    if let Some(term) = record.and_then(|record| record.term(*id)) {
+                        lookahead.search(self.index_tree(*id), term, &[]);
+                    }
+                }
+                lookahead.load();
             }
-            failures.entry(id).or_insert((index, key, conflict));
+            for (id, record, key, (index, error)) in group {
+                let Some(record) = record else { continue };
+                let conflict = match (error, record.term(id)) {
+                    (Some(error), _) => Some(Conflict::InvalidValue(error.to_string())),
+                    (None, Some(term)) => self.find_duplicate_term(&index, &key, term),
+                    (None, None) => None,
+                };
+                let Some(conflict) = conflict else { continue };
+                if index.phase == Phase::Ready {
+                    return Err(conflict.into_violation(&index, key));
+                }
+                failures.entry(id).or_insert((index, key, conflict));
+            }
         }
         for (index, key, conflict) in failures.into_values() {
             let phase = conflict.into_failure(key, changes.revision());
@@ -97,15 +119,7 @@ impl State {
         Ok(())
     }
 
-    /// Looks for another row with the term of `key`, if `index` forbids that.
-    fn find_duplicate(&self, index: &Index, key: &Key) -> Option<Conflict> {
-        if !index.definition.is_unique() {
-            return None;
-        }
-        self.find_duplicate_term(index, key, self.get(key)?.term(index.id)?)
-    }
-
-    /// Like [`State::find_duplicate`], given that `key` has this `term`.
+    /// Looks for another row with the `term` of `key`, if `index` forbids that.
     pub(super) fn find_duplicate_term(
         &self,
         index: &Index,

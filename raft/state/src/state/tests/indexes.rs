@@ -10,7 +10,7 @@ use super::import::{entry, import};
 use super::ranges::{delete_range, set};
 use super::validation::holds;
 use super::*;
-use crate::command::index::{IndexStep, IndexViolation};
+use crate::command::index::{IndexStep, IndexViolation, STEP_ROWS_MAX};
 use crate::command::key::KeyRange;
 use crate::command::once_key::once_key;
 use crate::command::op::Attachment;
@@ -283,6 +283,39 @@ fn pages_follow_the_index_and_a_drop_leaves_no_trace() {
     apply_next(&mut state, drop_index(UNIQUE));
     assert_eq!(finish(&mut state, UNIQUE), None);
     assert_eq!((state.hash, state.revision), (before.hash, before.revision));
+}
+
+#[test]
+fn indexes_of_large_transactions_are_dropped_in_one_pass() {
+    // No index has the order of the keys, and every seventh row is in none.
+    let put = |n: u32| match n % 7 {
+        0 => txn_put(format!("t/{n}"), "{}"),
+        _ => txn_put(format!("t/{n}"), format!(r#"{{"a":{},"b":{}}}"#, n * 37 % 401, n % 3)),
+    };
+    let mut state = at_level(13, [create(UNIQUE), create(NAMES[1])]);
+    for rows in [0..100, 100..200, 50..150, 200..300] {
+        assert_matches!(apply_next(&mut state, txn_of(rows.map(put))), Reply::Txn(_));
+        check(&state);
+    }
+    let with_duplicate = (300..320).map(put).chain([txn_put("t/999", json("37"))]);
+    assert_matches!(apply_next(&mut state, txn_of(with_duplicate)), Reply::IndexViolated(_));
+
+    apply_next(&mut state, drop_index(UNIQUE));
+    apply_next(&mut state, drop_index(NAMES[1]));
+    let entries = |state: &State, name: &str| state.index_status(name).map_or(0, |it| it.entries);
+    let mut left = entries(&state, UNIQUE);
+    assert!(left > 100);
+    while left > 0 {
+        let step = IndexStep::StripRows(20);
+        apply_next(&mut state, Op::AdvanceIndex { name: UNIQUE.into(), step });
+        check(&state);
+        left = left.saturating_sub(20);
+        assert_eq!(entries(&state, UNIQUE), left);
+    }
+    // The other index keeps only rows that the first one lost at once.
+    assert!(entries(&state, NAMES[1]) <= STEP_ROWS_MAX as u64);
+    assert_eq!(finish(&mut state, NAMES[1]), None);
+    assert!(state.keys.iter().all(|record| record.encoded_terms().is_empty()));
 }
 
 #[test]

@@ -15,6 +15,8 @@
 //! - The key of a branch's entry is above all keys of the previous child, and above none of its
 //!   own. That of the first entry is the branch's own key in its parent, and is never compared.
 
+pub(super) mod lookahead;
+
 use std::cmp::Ordering;
 use std::hint::black_box;
 use std::num::NonZeroU64;
@@ -69,6 +71,19 @@ impl Order {
             Self::Key => record.key().into(),
             Self::Term(id) => record.position(id).unwrap_or_default(),
             Self::Expiry => Key::concat(&expiry_bytes(record), record.key()),
+        }
+    }
+
+    /// Compares the position of `record` with `position`.
+    #[inline]
+    fn compare(self, record: &Record, position: &[u8]) -> Ordering {
+        let with_prefix = |prefix: &[u8]| {
+            (prefix, record.key()).cmp(&position.split_at(prefix.len().min(position.len())))
+        };
+        match self {
+            Self::Key => record.key().cmp(position),
+            Self::Term(id) => with_prefix(record.term(id).unwrap_or_default()),
+            Self::Expiry => with_prefix(&expiry_bytes(record)),
         }
     }
 }
@@ -146,18 +161,12 @@ fn jump_search<T>(entries: &[T], compare: impl Fn(&T) -> Ordering) -> Result<usi
 }
 
 fn search(entries: &[Record], order: Order, position: &[u8]) -> Result<usize, usize> {
-    // A prefetch: the keys are in the records, whose cache misses overlap in this loop.
-    black_box(entries.iter().fold(0, |bits, record| bits | record.revision));
-    let compare = |prefix: &[u8], record: &Record| {
-        (prefix, record.key()).cmp(&position.split_at(prefix.len().min(position.len())))
-    };
-    match order {
-        Order::Key => entries.binary_search_by(|record| record.key().cmp(position)),
-        Order::Term(id) => {
-            entries.binary_search_by(|record| compare(record.term(id).unwrap_or_default(), record))
-        }
-        Order::Expiry => entries.binary_search_by(|record| compare(&expiry_bytes(record), record)),
+    // A prefetch: the keys are in the records, whose cache misses overlap in this loop. It would miss
+    // most terms, which are further in.
+    if matches!(order, Order::Key) {
+        black_box(entries.iter().fold(0, |bits, record| bits | record.revision));
     }
+    entries.binary_search_by(|record| order.compare(record, position))
 }
 
 /// Like [`search`], but first looks for the allocation of `known`. That reads no record, and so saves a
