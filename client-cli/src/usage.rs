@@ -22,17 +22,17 @@ use crate::commands::{Cli, Command as Subcommand};
 use crate::etcdctl_hints::add_hint;
 use crate::support::connection::variables::Variables;
 use crate::support::credentials::Sensitive;
-use crate::support::next_command::{connection_flags, set_connection_flags};
+use crate::support::next_command::PrintedConnection;
 use crate::support::output::{Format, redact};
 
 /// Parses this process's command line. For help, version and usage errors, prints the message and
 /// returns the exit code instead.
 pub fn parse_process_args() -> Result<Cli, ExitCode> {
     let parsed = parse(command(), env::args_os()).map(|mut cli| {
-        set_connection_flags(cli.connection.flags.clone());
         cli.connection.contexts = default_path();
         cli.connection.finds_token = true;
         cli.connection.variables = Variables::of_process();
+        cli.connection.to_printed().install();
         cli
     });
     parsed.map_err(|error| {
@@ -57,7 +57,7 @@ where
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.connection.password = Sensitive::from_variable("HEARTH_PASSWORD");
     cli.connection.prefer_flags(&matches);
-    cli.connection.flags = connection_flags(&matches);
+    cli.connection.printed = PrintedConnection::new(&matches);
     if let Subcommand::Lock(lock) = &mut cli.command {
         lock.has_separator = args.iter().any(|arg| arg == "--");
     }

@@ -139,6 +139,31 @@ async fn a_printed_command_names_the_same_cluster_but_no_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_printed_command_names_the_current_context() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = MockServer::start(vec![rejection(409, "history_held"); 10]).await;
+    let in_directory = |line: &str| {
+        let mut command = hearth(line);
+        command.env("XDG_CONFIG_HOME", dir.path());
+        command
+    };
+    for name in ["a", "b"] {
+        let add = format!("context add {name} --endpoints {}", server.endpoint);
+        assert_eq!(run(&mut in_directory(&add)).0, 0);
+    }
+    assert_eq!(run(&mut in_directory("context use b")).0, 0);
+    for (name, value, expected) in [
+        ("HEARTH_TOKEN", "", "`hearth kv hold --release --context b`"),
+        ("HEARTH_CONTEXT", "a", "`hearth kv hold --release --context a`"),
+        // The flag would drop the token.
+        ("HEARTH_TOKEN", "s3cret", "`HEARTH_CONTEXT=b hearth kv hold --release`"),
+    ] {
+        let (_, _, stderr) = run(in_directory("kv compact 5 --override-hold").env(name, value));
+        assert!(stderr.contains(expected), "{stderr}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn flags_override_environment_which_overrides_context() {
     let dir = tempfile::tempdir().unwrap();
     let server = MockServer::start(vec![json("1"); 20]).await;

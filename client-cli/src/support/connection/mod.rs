@@ -23,6 +23,7 @@ use self::variables::Variables;
 use super::credentials::{PasswordSources, Sensitive, read_secret};
 use super::duration;
 use super::failure::Failure;
+use super::next_command::PrintedConnection;
 use super::output::Output;
 use crate::support::context_file::{Context, Contexts};
 
@@ -116,9 +117,12 @@ pub struct ConnectionArgs {
     /// Whether `--endpoints` or `--context` was passed.
     #[arg(skip)]
     pub(crate) cluster_from_flag: bool,
-    /// The quoted flags that select the same cluster in a printed command.
+    /// Whether `--context` was passed.
     #[arg(skip)]
-    pub(crate) flags: Vec<String>,
+    context_from_flag: bool,
+    /// The flags to repeat in a printed command.
+    #[arg(skip)]
+    pub(crate) printed: PrintedConnection,
     /// The environment to check before connecting.
     #[arg(skip)]
     pub(crate) variables: Variables,
@@ -131,6 +135,7 @@ impl ConnectionArgs {
         let is_flag = |id: &str| matches.value_source(id) == Some(ValueSource::CommandLine);
         self.token_from_flag = is_flag("token");
         self.cluster_from_flag = is_flag("endpoints") || is_flag("context");
+        self.context_from_flag = is_flag("context");
         self.password_from_flag = is_flag("user")
             && matches!(self.user.as_ref().map(Sensitive::split_user), Some(Ok((_, Some(_)))));
         let selects_token = is_flag("token") || is_flag("token_file");
@@ -233,6 +238,22 @@ impl ConnectionArgs {
             self.endpoints = DEFAULT_PORTS.map(local).into();
         }
         Ok(Client::new(self.endpoints, options)?)
+    }
+
+    /// Returns the words that select the same cluster, even after `hearth context use`.
+    pub(crate) fn to_printed(&self) -> PrintedConnection {
+        // A command that needs the file reports its errors, in `client`.
+        let current = || {
+            let file = self.contexts.as_ref().filter(|_| self.endpoints.is_empty())?;
+            Contexts::read(file).ok()?.current
+        };
+        let mut printed = self.printed.clone();
+        if !self.context_from_flag
+            && let Some(name) = self.context.clone().or_else(current)
+        {
+            printed.add_context(&name, &self.variables);
+        }
+        printed
     }
 
     /// Returns whether the client will try the default ports, because nothing names an endpoint.

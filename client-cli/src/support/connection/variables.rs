@@ -9,6 +9,9 @@ use crate::support::output::Output;
 const OWN: &str = "CA CERT CONTEXT ENDPOINTS FENCE FROM_PASSWORD KEY NO_DISCOVERY OUTPUT \
                    PASSWORD PASSWORD_FILE PROGRAM TIMEOUT TOKEN TOKEN_FILE USER";
 
+/// Those of them that `--context` overrides, besides the two that select the cluster.
+const ACCESS: &str = "CA CERT KEY NO_DISCOVERY PASSWORD PASSWORD_FILE TOKEN TOKEN_FILE USER";
+
 /// Prefixes of the variables that are meant for other programs, without `HEARTH_`.
 const OTHER_PREFIXES: [&str; 4] = [
     // The server
@@ -85,6 +88,11 @@ impl Variables {
             }
         };
         Err(Failure::Usage(message.to_owned()))
+    }
+
+    /// Returns whether a variable has credentials, or another option that `--context` would override.
+    pub(crate) fn has_access_option(&self) -> bool {
+        ACCESS.split(' ').any(|name| self.0.get(&format!("HEARTH_{name}")) == Some(&true))
     }
 
     /// Warns about the variables that take precedence over the current context.
