@@ -6,6 +6,7 @@
 
 pub(crate) mod catalog;
 pub(crate) mod csv;
+mod duplicates;
 pub(crate) mod input;
 pub(crate) mod json;
 pub(crate) mod report;

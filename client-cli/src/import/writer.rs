@@ -4,12 +4,12 @@ use std::time::SystemTime;
 
 use hearth_client::batch::{BatchOpResult, Operation};
 use hearth_client::client::Client;
-use hearth_client::error::{Code, Error, Problem};
+use hearth_client::error::{Code, Problem};
 use hearth_client::kv::Consistency;
 use hearth_client::txn::{Condition, Op, Txn};
-use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::{BULK_PAGE_BYTES_MAX, BULK_PAGE_ROWS_MAX};
 
+use super::duplicates::{Duplicates, describe, find_conflict};
 use super::staging::{Staged, StagedKey};
 use crate::support::bulk_write::{BulkWriter, Refusal};
 use crate::support::failure::Failure;
@@ -88,28 +88,41 @@ impl KeyWriter<'_, '_> {
         if self.expects_existing && !page.is_empty() {
             self.remove_existing(page).await?;
         }
+        let mut duplicates = Duplicates::default();
         loop {
             let now = SystemTime::now();
             let expired = page.extract_if(.., |key| key.expires_at.is_some_and(|it| it <= now));
             self.counts.expired += expired.count() as u64;
-            let count = page.len().min(self.bulk.units());
-            if count == 0 {
+            if page.is_empty() {
                 self.progress.add(total, self.output);
                 return Ok(());
             }
-            let txn = to_txn(&page[..count], self.existing, now);
-            match self.bulk.commit(&txn, count).await? {
-                Ok(_) => self.counts.set += page.drain(..count).len() as u64,
-                Err(Refusal::Condition) => {
+            let selection = duplicates.select(page, self.bulk.units());
+            let selected = page.iter().zip(&selection.refusals);
+            let accepted = selected.filter(|(_, refusal)| refusal.is_none()).map(|(key, _)| key);
+            let txn = to_txn(accepted, self.existing, now);
+            let count = txn.then.len();
+            let refusal = if count > 0 { self.bulk.commit(&txn, count).await?.err() } else { None };
+            match refusal {
+                None => {
+                    let refusals = duplicates.confirm(selection);
+                    for (key, refusal) in page.drain(..refusals.len()).zip(refusals) {
+                        match refusal {
+                            Some(reason) => self.refuse(&key, &reason),
+                            None => self.counts.set += 1,
+                        }
+                    }
+                }
+                Some(Refusal::Condition) => {
                     // Otherwise, the key was deleted again. It is counted, so that this loop ends.
                     if !self.remove_existing(page).await? && count == 1 {
                         self.count_existing(&page.remove(0), false);
                     }
                 }
-                Err(Refusal::Row(problem)) if count == 1 => {
-                    self.refuse_row(&page.remove(0), problem).await?;
+                Some(Refusal::Row(problem)) if count == 1 => {
+                    self.refuse_first(page, problem, &mut duplicates).await?;
                 }
-                Err(Refusal::Row(_)) => {}
+                Some(Refusal::Row(_)) => {}
             }
         }
     }
@@ -145,19 +158,32 @@ impl KeyWriter<'_, '_> {
         }
     }
 
-    /// Lists a row that an index has refused. Any other problem ends the import.
-    async fn refuse_row(
+    /// Removes and lists the first row of `page`, if an index has refused it. Any other problem ends the
+    /// import.
+    async fn refuse_first(
         &mut self,
-        key: &StagedKey,
+        page: &mut Vec<StagedKey>,
         mut problem: Box<Problem>,
+        duplicates: &mut Duplicates,
     ) -> Result<(), Failure> {
+        let key = page.remove(0);
         if problem.index.is_none() {
             problem.detail = format!("{}: {}", key.place, problem.detail);
             return Err(write_failure(&key.key, problem));
         }
-        let reason = explain_refusal(self.client, &problem, &key.value).await?;
-        self.refuse(key, &reason);
-        Ok(())
+        let Some((index, holder)) = find_conflict(self.client, &problem, &key).await? else {
+            self.refuse(&key, &problem.detail);
+            return Ok(());
+        };
+        self.refuse(&key, &describe(&holder, &index));
+        if page.is_empty() || duplicates.has_index(&index) {
+            return Ok(());
+        }
+        // A key that exists counts as such, even if its new value is a duplicate.
+        if self.existing != Existing::Overwrite {
+            self.remove_existing(page).await?;
+        }
+        duplicates.add_index(self.client, index, page).await
     }
 
     fn refuse(&mut self, key: &StagedKey, reason: &str) {
@@ -168,7 +194,11 @@ impl KeyWriter<'_, '_> {
 }
 
 /// Each TTL is the time from `now` to the key's deadline.
-pub(crate) fn to_txn(keys: &[StagedKey], existing: Existing, now: SystemTime) -> Txn {
+pub(crate) fn to_txn<'a>(
+    keys: impl IntoIterator<Item = &'a StagedKey>,
+    existing: Existing,
+    now: SystemTime,
+) -> Txn {
     let mut txn = Txn::default();
     for StagedKey { key, value, content_type, expires_at, .. } in keys {
         if existing != Existing::Overwrite {
@@ -179,32 +209,4 @@ pub(crate) fn to_txn(keys: &[StagedKey], existing: Existing, now: SystemTime) ->
         txn.then.push(Op::put(key.clone(), value.clone(), content_type.clone(), ttl, None));
     }
     txn
-}
-
-/// Returns why an index has refused `row`. Names the row that has its value, if the client may read it.
-async fn explain_refusal(
-    client: &Client,
-    problem: &Problem,
-    row: &[u8],
-) -> Result<String, Failure> {
-    let name = problem.index.as_ref().filter(|_| problem.has_code(Code::Duplicate));
-    let mut index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
-    // The name does not tell which letters `::lower` lowers.
-    if index.as_ref().is_some_and(IndexDefinition::has_unicode_lower) {
-        let listed = client.indexes().await?.into_iter().find(|index| Some(&index.name) == name);
-        index = listed.and_then(|index| index.definition());
-    }
-    let term = index.as_ref().and_then(|index| index.term(row).ok()?);
-    let Some((index, term)) = index.zip(term) else {
-        return Ok(problem.detail.clone());
-    };
-    let position = match client.find_in_index(index.internal_name(), term).await {
-        // The client may not read the table, or the index has just been dropped.
-        Err(Error::Api(problem)) if !problem.retryable => None,
-        position => position?,
-    };
-    Ok(match position.as_deref().and_then(|position| index.row_key(position)) {
-        Some(holder) => format!("{} has the same value in index {}", quote(holder), index.name()),
-        None => problem.detail.clone(),
-    })
 }

@@ -3,8 +3,9 @@
 use std::io::{Cursor, Read, repeat, sink};
 use std::time::{Duration, SystemTime};
 
-use hearth_client::mock_server::problem;
+use hearth_client::mock_server::{json, problem, text_reply};
 use hearth_client::txn::Op;
+use serde_json::{Value, json};
 
 use super::lines::{self, Contents};
 use crate::commands::tests::run;
@@ -97,5 +98,55 @@ async fn suggests_repeating_only_if_that_can_help() {
         let notes = run(&line, vec![problem(status, code, false, outcome)]).await.stderr;
         assert!(notes.contains("at least 0 of 1 key"), "{code}: {notes}");
         assert_eq!(notes.contains("Repeat"), can_help, "{code}: {notes}");
+    }
+}
+
+#[tokio::test]
+async fn duplicates_cost_no_transaction_after_the_first() {
+    // A null is no duplicate, and the index does not cover `u/`.
+    let (taken, with_null) = (r#"{"a":"x","b":"y"}"#, r#"{"a":"x"}"#);
+    let rows = [
+        ("t/1", taken),
+        ("t/2", taken),
+        ("t/3", with_null),
+        ("t/4", taken),
+        ("t/5", with_null),
+        ("u/6", taken),
+    ];
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let lines = rows.map(|(key, text)| json!({"key": key, "text": text}).to_string());
+    std::fs::write(&file, lines.join("\n")).unwrap();
+    let line = format!("kv import {} --overwrite", file.path().display());
+
+    let duplicate = json!({"title": "Duplicate", "code": "duplicate", "detail": "taken",
+        "retryable": false, "outcome": "not_applied", "request_id": "r", "index": "t/:unique:a,b"});
+    let duplicate = text_reply(409, "application/problem+json", &duplicate.to_string());
+    let written = json(r#"{"succeeded":true,"revision":8,"results":[]}"#);
+    let held_by = |key: &str| {
+        let item = json!({"key": format!("sx\0sy\0{key}"), "revision": 3, "created_revision": 3,
+            "size": 1});
+        json(&json!({"revision": 7, "items": [item]}).to_string())
+    };
+    let free = json(r#"{"revision":7,"items":[]}"#);
+    for (lookup, holder, refused, expected_keys) in [
+        (held_by("t/0"), "t/0", &["t/2", "t/4"][..], &["t/3", "t/5", "u/6"][..]),
+        // The value has become free, so the next row takes it.
+        (free, "t/2", &["t/4"][..], &["t/2", "t/3", "t/5", "u/6"][..]),
+    ] {
+        let mut replies = vec![duplicate.clone(); 3];
+        replies.extend([held_by("t/0"), lookup]);
+        replies.extend(vec![written.clone(); 3]);
+        let run = run(&line, replies).await;
+
+        for key in refused {
+            let refusal = format!("{key:?} was refused: {holder:?} has the same value");
+            assert!(run.stderr.contains(&refusal), "{}", run.stderr);
+        }
+        let mut sent_keys = Vec::new();
+        for request in &run.server.requests()[5..] {
+            let txn: Value = serde_json::from_slice(&request.body).unwrap();
+            sent_keys.extend(txn["then"].as_array().unwrap().iter().map(|put| put["key"].clone()));
+        }
+        assert_eq!(sent_keys, expected_keys);
     }
 }
