@@ -27,6 +27,7 @@ use super::plan::Plan;
 use crate::commands::kv::changes::ChangeStream;
 use crate::commands::kv::format::preview_value;
 use crate::support::failure::Failure;
+use crate::support::progress::counter;
 
 /// One version of the row of a job.
 pub(super) struct Row {
@@ -143,6 +144,7 @@ async fn read(
     let mut stream = ChangeStream::new(vec![all_queues()], Some(plan.jobs.revision), until);
     let mut affecting = BTreeSet::new();
     let mut open = JobChanges::default();
+    let bar = counter("changes of jobs read");
     loop {
         let part = stream.next(client).await?.map(|(_, part)| part);
         if part.as_ref().is_none_or(|part| part.revision != open.revision) {
@@ -157,6 +159,7 @@ async fn read(
         if part.revision > plan.header.until && plan.jobs.all.is_empty() {
             break;
         }
+        bar.inc(part.changes.len() as u64);
         open.is_included = includes(part.revision);
         open.add_part(part);
     }

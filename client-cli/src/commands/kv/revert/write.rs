@@ -23,7 +23,7 @@ use crate::commands::kv::changes::ChangeStream;
 use crate::support::bulk_write::{BulkWriter, Refusal};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::progress::Progress;
+use crate::support::progress::{Progress, counter};
 
 /// Maximum number of steps in a request, and the size of the list that names them, in Base64.
 const STEPS_MAX: usize = 2000;
@@ -84,11 +84,13 @@ pub(super) async fn exclude_later_writes(
     let after = plan.checked_revision;
     let mut stream = ChangeStream::new(plan.header.scope.ranges(), Some(after), None);
     let mut blocks = Blocks::default();
+    let bar = counter("later changes read");
     loop {
         let part = match stream.next(client).await {
             Ok(Some((_, part))) => part,
             Ok(None) => break,
             Err(Failure::Client(error)) if error.has_code(Code::Compacted) => {
+                bar.finish_and_clear();
                 output.note(&format!(
                     "revision {after} has been compacted. Later values are still kept, but a \
                      missing key is restored even if it was deleted again"
@@ -97,6 +99,7 @@ pub(super) async fn exclude_later_writes(
             }
             Err(failure) => return Err(failure),
         };
+        bar.inc(part.changes.len() as u64);
         let is_own = plan.own_revisions.contains(&part.revision);
         for change in part.changes.iter().filter(|it| !is_own && it.key_base64.is_none()) {
             let Some((key, revision)) = plan.key_revisions.get_key_value(&*change.key) else {

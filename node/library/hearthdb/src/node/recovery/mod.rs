@@ -2,6 +2,7 @@
 //! running a node.
 
 pub(crate) mod bootstrap;
+mod progress;
 pub(crate) mod recover;
 mod report;
 pub(crate) mod restore;

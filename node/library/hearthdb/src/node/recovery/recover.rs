@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use hearthdb_model::terminal::escape_lines;
 use hearthdb_raft::{SurvivingNode, SurvivingState};
 
+use crate::node::recovery::progress::with_progress;
 use crate::node::recovery::report::{
     format_cluster, format_counts, format_next_steps, format_queues, format_timestamp,
     print_warnings,
@@ -43,7 +44,7 @@ pub struct RecoverOptions {
 pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     let data_dir = &options.data_dir;
     switch_to_owner(data_dir)?;
-    let survivor = SurvivingNode::inspect(data_dir).await?;
+    let survivor = with_progress("reading the data", SurvivingNode::inspect(data_dir)).await?;
     for key in &survivor.damaged_keys {
         let key = key.to_string_lossy();
         writeln!(io::stderr(), "The value of {key:?} is unreadable.").context("standard error")?;
@@ -92,7 +93,8 @@ pub async fn recover(options: RecoverOptions) -> anyhow::Result<String> {
     if !options.yes {
         confirm(&survivor.summary.name)?;
     }
-    let cluster = survivor.recover(token_policy(options.keep_tokens)).await?;
+    let recovered = survivor.recover(token_policy(options.keep_tokens));
+    let cluster = with_progress("writing the new cluster", recovered).await?;
     print_warnings(&cluster, data_dir)?;
     let mut text = format!(
         "{}{}{}\n{}",

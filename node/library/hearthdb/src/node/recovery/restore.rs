@@ -12,6 +12,7 @@ use hearthdb_state::types::member::Member;
 use tokio::runtime::Handle;
 
 use crate::backups::location::BackupLocation;
+use crate::node::recovery::progress::with_progress;
 use crate::node::recovery::report::{
     CLOCK_WARNING, format_cluster, format_counts, format_next_steps, format_queues,
     format_timestamp, print_warnings,
@@ -99,8 +100,8 @@ pub async fn restore(options: RestoreOptions) -> anyhow::Result<String> {
         keeps_web_sessions: options.keep_web_sessions,
         pauses_queues: options.pause_queues.unwrap_or(true),
     };
-    let (cluster, summary) =
-        source.restore(data_dir, member, ClusterOrigin::Operator, policy).await?;
+    let restored = source.restore(data_dir, member, ClusterOrigin::Operator, policy);
+    let (cluster, summary) = with_progress("restoring", restored).await?;
     print_warnings(&cluster, data_dir)?;
     Ok(format!("Restored {description}.\n{summary}\n{}", format_next_steps(&cluster, data_dir)))
 }
