@@ -15,6 +15,7 @@ use crate::data::backup::summary::{format_level, format_taken};
 use crate::data::moment::parse_past_time;
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
+use crate::support::progress::counter;
 use crate::support::text::format_size;
 
 /// Lists the files named *.backup, oldest first. Does not need a running cluster.
@@ -116,7 +117,9 @@ async fn list(directory: &Path, output: &mut Output<'_>) -> Result<Vec<ListedBac
         None => list_directory(directory).map_err(|it| Failure::file("list", directory, it))?,
     };
     let mut backups = Vec::new();
+    let progress = counter("backups read");
     for entry in entries.iter().filter(|entry| entry.name.ends_with(SUFFIX)) {
+        progress.inc(1);
         let (path, head) = match prefix.as_ref().map(|prefix| prefix.join(&entry.name)) {
             Some(object) => {
                 let head = object.read_head(entry.bytes.min(HEADER_BYTES_MAX as u64)).await?;
@@ -133,7 +136,8 @@ async fn list(directory: &Path, output: &mut Output<'_>) -> Result<Vec<ListedBac
         verifier.update(&head);
         match verifier.header() {
             Some(header) => backups.push(ListedBackup { path, bytes: entry.bytes, header }),
-            None => output.note(&format!("ignoring {path}, which has no valid header")),
+            None => progress
+                .suspend(|| output.note(&format!("ignoring {path}, which has no valid header"))),
         }
     }
     if backups.is_empty() {
