@@ -6,6 +6,7 @@ import json
 import pathlib
 import signal
 import subprocess
+from typing import Any
 
 from .sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, ensure_equal, wait_until
 
@@ -86,6 +87,29 @@ def refused_columns(shell):
     ensure_equal("as text", [["1"], ["two"]], answer(shell, "SELECT n FROM member", "--as-text=n"))
 
 
+def unnamed_columns(shell: Any) -> None:
+    """only the columns that a statement uses are copied, even if it does not name them"""
+    put_table(shell, "pet", ['{"Name":"rex","age":3,"name":"Rex","home":{"city":"Oslo"}}'])
+    put_table(shell, "vet", ['{"age":3,"fee":9}'])
+    row = '{"id":1,"age":3,"fee":9}'
+    for statement, expected in [
+        ("SELECT count(*) FROM pet", "1"),
+        ("SELECT p.AGE FROM pet p", "3"),
+        ("SELECT name_2 FROM pet", "Rex"),
+        ("SELECT home.city ->> '$' FROM pet", "Oslo"),
+        ("SELECT name.upper() FROM pet", "REX"),
+        ("SELECT fee FROM pet JOIN vet USING (age)", "9"),
+        ("SELECT fee FROM pet NATURAL JOIN vet", "9"),
+        ("SELECT #3 FROM vet", "9"),
+        ("SELECT c FROM vet AS v (a, b, c)", "9"),
+        ("SELECT max(COLUMNS('fe+')) FROM vet", "9"),
+        ("SELECT to_json(vet) FROM vet", row),
+        ("SELECT v.to_json() FROM vet v", row),
+        ('SELECT "9" FROM vet PIVOT (count(id) FOR fee IN (9))', "1"),
+    ]:
+        ensure_equal(statement, [[expected]], answer(shell, statement))
+
+
 def only_queries(shell):
     """nothing but a query runs, and stored names and values stay data"""
     target = shell.directory / "written"
@@ -163,4 +187,4 @@ def leaves_nothing(shell):
     ensure_equal("the files", [], list(temporary.iterdir()))
 
 
-TESTS = exact_values, refused_columns, only_queries, leaves_nothing
+TESTS = exact_values, refused_columns, unnamed_columns, only_queries, leaves_nothing

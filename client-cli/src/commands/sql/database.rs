@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
+use super::column_use::ColumnUse;
 use super::duckdb::{Duckdb, identifier};
 use super::load::{LoadedTable, Overrides, load_ages, load_keys, load_table};
 use super::results::print_query;
@@ -22,11 +23,23 @@ const KEYS_TABLE: &str = "kv";
 const AGES_TABLE: &str = "ages";
 const SAVED_FILE: &str = "saved.duckdb";
 
+/// How long the loaded tables are used.
+#[derive(PartialEq, Eq)]
+pub(super) enum Lifetime {
+    /// They need only the columns that the script uses.
+    OneScript,
+    /// A later script or a saved file may use any column.
+    Session,
+}
+
 /// A snapshot, and the tables that have been loaded from it.
 pub(super) struct Database {
     pub(super) snapshot: Snapshot,
     pub(super) duckdb: Duckdb,
     overrides: Overrides,
+    lifetime: Lifetime,
+    /// The columns to load.
+    columns: ColumnUse,
     /// By their lowercase names.
     views: BTreeMap<String, View>,
     /// Number of files so far. A cancelled load may still write to its own.
@@ -41,8 +54,20 @@ struct View {
 }
 
 impl Database {
-    pub(super) fn new(snapshot: Snapshot, overrides: Overrides) -> Result<Self, Failure> {
-        Ok(Self { snapshot, duckdb: Duckdb::new()?, overrides, views: BTreeMap::new(), files: 0 })
+    pub(super) fn new(
+        snapshot: Snapshot,
+        overrides: Overrides,
+        lifetime: Lifetime,
+    ) -> Result<Self, Failure> {
+        Ok(Self {
+            snapshot,
+            duckdb: Duckdb::new()?,
+            overrides,
+            lifetime,
+            columns: ColumnUse::all(),
+            views: BTreeMap::new(),
+            files: 0,
+        })
     }
 
     /// Runs statements until one fails, or one command such as `.tables`.
@@ -56,6 +81,9 @@ impl Database {
             return self.run_command(text.trim().trim_end_matches(';'), layout, output).await;
         }
         let script = script::parse(text, &mut self.duckdb).await?;
+        if self.lifetime == Lifetime::OneScript {
+            self.columns = script.columns;
+        }
         let mut names = Vec::from_iter(script.tables);
         // The ages come first, because they may move the snapshot.
         names.sort_by_key(|name| !name.eq_ignore_ascii_case(AGES_TABLE));
@@ -145,7 +173,8 @@ impl Database {
                         table.prefix
                     )));
                 }
-                load_table(&mut self.snapshot, &table, path, &self.overrides, output).await
+                load_table(&mut self.snapshot, &table, path, &self.overrides, &self.columns, output)
+                    .await
             }
         }
     }

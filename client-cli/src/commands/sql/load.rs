@@ -7,6 +7,7 @@ use std::path::Path;
 use hearth_client::tables::TableSummary;
 use hearthdb_model::terminal::escape_line;
 
+use super::column_use::ColumnUse;
 use super::duckdb::{identifier, literal};
 use super::types::{BIGINT, Encoder, SqlType, VARCHAR};
 use crate::data::csv;
@@ -94,9 +95,10 @@ pub(super) async fn load_table(
     table: &TableSummary,
     path: &Path,
     overrides: &Overrides,
+    used: &ColumnUse,
     output: &mut Output<'_>,
 ) -> Result<LoadedTable, Failure> {
-    let encoder = Encoder::new(&overrides.as_text);
+    let encoder = Encoder::new(&overrides.as_text, used);
     let staged = stage_table(snapshot, table, encoder, || CsvFile::create(path)).await?;
     staged.flattener.renamed().for_each(|note| output.note(&note));
     let mut columns = Vec::new();

@@ -4,6 +4,7 @@
 //! installed program `duckdb` runs it on those. The nodes only serve pages, so their permissions apply,
 //! and no query can hurt them.
 
+mod column_use;
 mod database;
 mod duckdb;
 mod load;
@@ -17,7 +18,7 @@ use std::path::PathBuf;
 
 use hearthdb_api::text::file::read_text;
 
-use self::database::Database;
+use self::database::{Database, Lifetime};
 use self::load::Overrides;
 use crate::data::printer::Layout;
 use crate::data::snapshot::SnapshotArgs;
@@ -79,8 +80,11 @@ impl Sql {
         let snapshot = self.snapshot.open(connection, output).await?;
         let overrides =
             Overrides { as_text: self.as_text, missing_as_null: self.snapshot.missing_as_null };
-        let mut database = Database::new(snapshot, overrides)?;
-        if reads_stdin && io::stdin().is_terminal() {
+        let has_prompt = reads_stdin && io::stdin().is_terminal();
+        let is_reused = has_prompt || self.save.is_some();
+        let lifetime = if is_reused { Lifetime::Session } else { Lifetime::OneScript };
+        let mut database = Database::new(snapshot, overrides, lifetime)?;
+        if has_prompt {
             prompt::run(&mut database, layout, output).await?;
             return database.duckdb.close().await;
         }

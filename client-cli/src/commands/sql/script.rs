@@ -6,6 +6,7 @@ use hearthdb_store::schema::Fields;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
+use super::column_use::ColumnUse;
 use super::duckdb::{Duckdb, literal};
 use crate::support::failure::Failure;
 
@@ -21,6 +22,7 @@ pub(super) struct Script<'a> {
     pub(super) statements: Vec<(&'a str, usize)>,
     /// The names of their tables, as they are written.
     pub(super) tables: BTreeSet<String>,
+    pub(super) columns: ColumnUse,
 }
 
 /// The result of `json_serialize_sql`.
@@ -71,13 +73,13 @@ pub(super) async fn parse<'a>(text: &'a str, duckdb: &mut Duckdb) -> Result<Scri
             return Err(Failure::Failed(format!("{place}{message}. The dialect is DuckDB's")));
         }
     }
-    let tables = find_tables(&serialized.statements)?;
+    let (tables, columns) = find_names(&serialized.statements)?;
     let (mut statements, rest) = split(text, duckdb).await?;
     statements.extend(rest);
     if statements.is_empty() {
         return Err(Failure::Usage("there is no statement".to_owned()));
     }
-    Ok(Script { statements, tables })
+    Ok(Script { statements, tables, columns })
 }
 
 /// Returns whether only comments follow the last semicolon.
@@ -116,8 +118,9 @@ async fn split<'a>(
 }
 
 /// Walks the syntax trees. They may be deeper than serde_json's limit, so it decodes one level at a time.
-fn find_tables(statements: &[&RawValue]) -> Result<BTreeSet<String>, Failure> {
+fn find_names(statements: &[&RawValue]) -> Result<(BTreeSet<String>, ColumnUse), Failure> {
     let mut tables = BTreeSet::new();
+    let mut columns = ColumnUse::default();
     // Each node has the names of the common table expressions that it can see.
     let mut nodes = Vec::from_iter(statements.iter().map(|it| (it.get(), Vec::<String>::new())));
     while let Some((json, mut scope)) = nodes.pop() {
@@ -127,6 +130,7 @@ fn find_tables(statements: &[&RawValue]) -> Result<BTreeSet<String>, Failure> {
         } else if json.starts_with('{') {
             let node: Fields<'_> = decode(json)?;
             tables.extend(table_of(&node, &scope)?);
+            columns.add(&node)?;
             let definitions: Definitions<'_> = decode(node.get("cte_map").unwrap_or("{}"))?;
             for definition in definitions.map {
                 nodes.push((definition.value.get(), scope.clone()));
@@ -138,7 +142,7 @@ fn find_tables(statements: &[&RawValue]) -> Result<BTreeSet<String>, Failure> {
             nodes.extend(children.map(|(_, child)| (child.get(), scope.clone())));
         }
     }
-    Ok(tables)
+    Ok((tables, columns))
 }
 
 /// Returns the table that `node` names, if any. Fails if the node reads anything else, or writes.
@@ -174,11 +178,11 @@ fn table_of(node: &Fields<'_>, scope: &[String]) -> Result<Option<String>, Failu
 }
 
 /// Returns the member `name`, if it is a string.
-fn text(node: &Fields<'_>, name: &str) -> Option<String> {
+pub(super) fn text(node: &Fields<'_>, name: &str) -> Option<String> {
     serde_json::from_str(node.get(name)?).ok()
 }
 
-fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, Failure> {
+pub(super) fn decode<'a, T: Deserialize<'a>>(json: &'a str) -> Result<T, Failure> {
     serde_json::from_str(json).map_err(|_| unexpected())
 }
 

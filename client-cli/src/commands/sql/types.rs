@@ -9,6 +9,7 @@ use std::borrow::Cow;
 use hearth_client::tables::{ColumnType, Notation};
 use hearthdb_model::index::Timestamp;
 
+use super::column_use::ColumnUse;
 use crate::data::column::{Column, Kind};
 use crate::data::csv;
 use crate::data::flat::FlatRow;
@@ -76,6 +77,7 @@ impl SqlType {
 pub(super) struct Encoder {
     /// The names of the columns that are loaded as text.
     as_text: Vec<String>,
+    used: ColumnUse,
     /// One for each visible column.
     surveys: Vec<Survey>,
 }
@@ -83,6 +85,8 @@ pub(super) struct Encoder {
 /// The extremes of a column's values.
 #[derive(Debug, Clone, Default)]
 struct Survey {
+    /// Whether the file has null in place of the values.
+    is_omitted: bool,
     /// The most digits before the point, after it, and after it without trailing zeros.
     whole_digits: i64,
     written_scale: i64,
@@ -100,8 +104,8 @@ struct Survey {
 }
 
 impl Encoder {
-    pub(super) fn new(as_text: &[String]) -> Self {
-        Self { as_text: as_text.to_vec(), surveys: Vec::new() }
+    pub(super) fn new(as_text: &[String], used: &ColumnUse) -> Self {
+        Self { as_text: as_text.to_vec(), used: used.clone(), surveys: Vec::new() }
     }
 
     /// Returns whether the column is loaded as its stored text.
@@ -114,6 +118,10 @@ impl Encoder {
     pub(super) fn sql_type(&self, position: usize, column: &Column) -> (SqlType, Option<String>) {
         let survey = self.surveys.get(position).cloned().unwrap_or_default();
         let (sql_type, problem) = match column.info.r#type {
+            _ if survey.is_omitted => {
+                let problem = "was not loaded, because the statement does not name it. Name it";
+                return (VARCHAR, Some(problem.to_owned()));
+            }
             _ if self.is_text(column) => return (VARCHAR, None),
             _ if is_json(column) => (SqlType::Cast("JSON"), None),
             ColumnType::Integer | ColumnType::Unsigned => (survey.integer_type(), None),
@@ -154,7 +162,13 @@ impl Encode for Encoder {
         let mut cells = Vec::with_capacity(self.surveys.len());
         for (position, (column, cell)) in row.cells().enumerate() {
             if position == self.surveys.len() {
-                self.surveys.push(Survey::default());
+                // DuckDB would skip an empty line.
+                let is_omitted = position > 0 && !self.used.includes(&column.name);
+                self.surveys.push(Survey { is_omitted, ..Survey::default() });
+            }
+            if self.surveys[position].is_omitted {
+                cells.push(Cow::Owned(Cell::Null));
+                continue;
             }
             let is_text = self.is_text(column);
             let survey = &mut self.surveys[position];
