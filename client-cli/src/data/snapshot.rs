@@ -10,8 +10,6 @@ use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page};
 use hearth_client::tables::{RawRowPage, RowQuery, TableList, TableSummary};
 use hearthdb_api::tables::CATALOG_PREFIX;
 use hearthdb_model::index::IndexDefinition;
-use indicatif::ProgressBar;
-use tokio::task::spawn_blocking;
 
 use super::backup::items::{Item, read_items};
 use super::backup::summary::{format_taken, omitted_lines};
@@ -21,6 +19,7 @@ use crate::support::arguments::ConsistencyArgs;
 use crate::support::connection::ConnectionArgs;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::pipeline::pipeline;
 use crate::support::progress::{counter, progress_bar};
 
 /// Selects the data to read.
@@ -167,7 +166,7 @@ impl Snapshot {
         });
         let next_page = async || {
             let Some(query) = next_query.take() else { return Ok(None) };
-            let page = client.raw_table_rows(&table.prefix, &query).await?;
+            let page = client.raw_table_rows(&table.prefix, &query).await.map_err(read_failure)?;
             // A revision is the same on every node that has it, so only the first page asks the leader.
             let consistency = Consistency::Local;
             next_query =
@@ -200,8 +199,8 @@ impl Snapshot {
             ..ListOptions::default()
         });
         let visit_page = move |state: &mut S, page: Page| visit_keys(state, &page, visit);
-        pipeline(async || paginator.next_page().await, state, visit_page, counter("keys read"))
-            .await
+        let next_page = async || paginator.next_page().await.map_err(read_failure);
+        pipeline(next_page, state, visit_page, counter("keys read")).await
     }
 
     /// Passes each name with its ages to `visit`. A long list may come in consecutive parts. Age lists
@@ -231,25 +230,6 @@ impl Snapshot {
         self.revision = snapshot.revision;
         Ok(())
     }
-}
-
-/// Visits each page on another thread, while the node prepares the next. `visit` returns the number of
-/// its items.
-async fn pipeline<P: Send + 'static, S: Send + 'static>(
-    mut next_page: impl AsyncFnMut() -> Result<Option<P>, hearth_client::Error>,
-    mut state: S,
-    visit: impl Fn(&mut S, P) -> Result<usize, Failure> + Copy + Send + 'static,
-    progress: ProgressBar,
-) -> Result<S, Failure> {
-    let mut next = next_page().await;
-    while let Some(page) = next.map_err(read_failure)? {
-        let visited = spawn_blocking(move || visit(&mut state, page).map(|count| (state, count)));
-        next = next_page().await;
-        let count;
-        (state, count) = visited.await.map_err(|error| Failure::Failed(error.to_string()))??;
-        progress.inc(count as u64);
-    }
-    Ok(state)
 }
 
 fn visit_rows<S>(state: &mut S, page: &RawRowPage, visit: VisitRow<S>) -> Result<usize, Failure> {

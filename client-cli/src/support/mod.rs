@@ -13,6 +13,7 @@ pub(crate) mod locked_command;
 pub(crate) mod next_command;
 pub mod output;
 pub(crate) mod paged_delete;
+pub(crate) mod pipeline;
 pub(crate) mod private_files;
 pub(crate) mod program;
 pub(crate) mod progress;

@@ -297,6 +297,21 @@ impl ChangeStream {
         self.until
     }
 
+    /// Returns the next part, and those after it that need no request.
+    pub(super) async fn next_parts(
+        &mut self,
+        client: &Client,
+    ) -> Result<Option<Vec<(usize, Transaction)>>, Failure> {
+        let Some(first) = self.next(client).await? else { return Ok(None) };
+        let mut parts = vec![first];
+        while self.ranges.iter().all(|range| !range.parts.is_empty() || range.next.is_none())
+            && let Some(part) = self.next(client).await?
+        {
+            parts.push(part);
+        }
+        Ok(Some(parts))
+    }
+
     /// Returns the next part, and the index of its range.
     pub(super) async fn next(
         &mut self,

@@ -39,41 +39,31 @@ use super::plan::{Exclusion, Header, Plan, Record, Step, Values, is_web_session,
 use crate::commands::kv::changes::{ChangeStream, describe_others};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
+use crate::support::pipeline::pipeline;
 use crate::support::progress::counter;
 use crate::support::text::format_count;
 
-/// Reads the history of a new plan, and adds its steps and its jobs.
+/// Reads the history of a new plan, and returns the plan with its steps and its jobs.
 pub(super) async fn add_steps(
-    plan: &mut Plan,
+    plan: Plan,
     client: &Client,
     output: &mut Output<'_>,
-) -> Result<(), Failure> {
+) -> Result<Plan, Failure> {
     let header = plan.header.clone();
-    let bar = counter("changes read");
     let mut stream =
         ChangeStream::new(header.scope.ranges(), Some(header.to), Some(header.revision));
-    let mut history = History::default();
-    let mut missing = header.request.revisions.clone();
-    let mut selected_reverts = BTreeSet::new();
-    let mut with_jobs = BTreeSet::new();
-    while let Some((range, mut part)) = stream.next(client).await? {
-        bar.inc(part.changes.len() as u64);
-        // The node does not count them among the other changes either.
-        part.changes.retain(|change| !is_web_session(&change.key));
-        if !part.changes.is_empty() {
-            missing.remove(&part.revision);
-        }
-        if part.job_changes > 0 && header.is_selected(part.revision) {
-            with_jobs.insert(part.revision);
-        }
-        if !part.reverts.is_empty() && header.is_selected(part.revision) {
-            selected_reverts.insert(part.revision);
-        }
-        history.add_part(range, part, plan)?;
-    }
-    drop(bar);
-    let already_undone = history.add_steps_to(plan)?;
-    let affecting_jobs = job_history::add_jobs(plan, &with_jobs, client).await?;
+    let reader = Reader {
+        plan,
+        history: History::default(),
+        missing: header.request.revisions.clone(),
+        selected_reverts: BTreeSet::new(),
+        with_jobs: BTreeSet::new(),
+    };
+    let next_parts = async || stream.next_parts(client).await;
+    let Reader { mut plan, history, missing, selected_reverts, with_jobs } =
+        pipeline(next_parts, reader, Reader::add_parts, counter("changes read")).await?;
+    let already_undone = history.add_steps_to(&mut plan)?;
+    let affecting_jobs = job_history::add_jobs(&mut plan, &with_jobs, client).await?;
     if let Some(revision) = missing.difference(&affecting_jobs).next() {
         return Err(Failure::Usage(format!(
             "no key was changed: revision {revision} did not change a selected key. Check it with \
@@ -97,7 +87,43 @@ pub(super) async fn add_steps(
             "no transaction is selected. Check the prefix, and that --to is before the mistake",
         );
     }
-    Ok(())
+    Ok(plan)
+}
+
+/// The state of the first pass.
+struct Reader {
+    plan: Plan,
+    history: History,
+    /// The chosen revisions that have not changed a selected key so far.
+    missing: BTreeSet<u64>,
+    /// The selected revisions that a revert has written.
+    selected_reverts: BTreeSet<u64>,
+    /// The selected revisions that have changed jobs.
+    with_jobs: BTreeSet<u64>,
+}
+
+impl Reader {
+    /// Returns the number of changes in `parts`.
+    fn add_parts(&mut self, parts: Vec<(usize, Transaction)>) -> Result<usize, Failure> {
+        let mut changes = 0;
+        for (range, mut part) in parts {
+            changes += part.changes.len();
+            // The node does not count them among the other changes either.
+            part.changes.retain(|change| !is_web_session(&change.key));
+            if !part.changes.is_empty() {
+                self.missing.remove(&part.revision);
+            }
+            let is_selected = self.plan.header.is_selected(part.revision);
+            if is_selected && part.job_changes > 0 {
+                self.with_jobs.insert(part.revision);
+            }
+            if is_selected && !part.reverts.is_empty() {
+                self.selected_reverts.insert(part.revision);
+            }
+            self.history.add_part(range, part, &mut self.plan)?;
+        }
+        Ok(changes)
+    }
 }
 
 /// The hash of a key's value and content type, or `None` if the key is absent.

@@ -276,9 +276,7 @@ impl Revert {
         let scope = request.scope.clone();
         let own_revisions = Default::default();
         let header = Header { request, scope, to, until, revision, own_revisions, is_redo: false };
-        let mut plan = self.create(header)?;
-        history::add_steps(&mut plan, client, output).await?;
-        Ok(plan)
+        history::add_steps(self.create(header)?, client, output).await
     }
 
     fn create(&self, header: Header) -> Result<Plan, Failure> {
