@@ -73,6 +73,8 @@ pub(super) struct Values {
 /// Returns one key to its state before a change.
 pub(super) struct Edit {
     pub(super) key: Arc<str>,
+    /// The index of the key in [`Plan::key_revisions`].
+    pub(super) key_number: usize,
     /// The deadlines of the current and the target version: 0 if it is absent or attached to a
     /// session, which cannot be restored, and the maximum without a TTL.
     deadlines_ms: [u64; 2],
@@ -169,8 +171,10 @@ pub(super) struct Plan {
     pub(super) edits: Vec<Edit>,
     pub(super) steps: Vec<Step>,
     pub(super) jobs: Jobs,
+    /// Numbers the keys, so that an edit finds its key without a search.
+    pub(super) key_numbers: HashMap<Arc<str>, usize>,
     /// The revision that each key has unless another client has written it. `None` if it is absent.
-    pub(super) key_revisions: HashMap<Arc<str>, Option<u64>>,
+    pub(super) key_revisions: Vec<Option<u64>>,
     /// The revisions after that of the header that this revert and those before it have written.
     pub(super) own_revisions: BTreeSet<u64>,
     /// The revision up to which the writes of other clients are accounted for.
@@ -271,7 +275,8 @@ impl Plan {
             edits: Vec::new(),
             steps: Vec::new(),
             jobs: Jobs::default(),
-            key_revisions: HashMap::new(),
+            key_numbers: HashMap::new(),
+            key_revisions: Vec::new(),
             last_write: None,
             is_finished: false,
             is_undone: false,
@@ -339,8 +344,9 @@ impl Plan {
                 for (edit, exclusion) in exclusions {
                     self.edits[edit].exclusion = Some(exclusion);
                 }
-                let keys = step.edits.iter().map(|edit| Arc::clone(&self.edits[*edit].key));
-                self.key_revisions.extend(keys.zip(revisions));
+                for (edit, revision) in step.edits.iter().zip(revisions) {
+                    self.key_revisions[self.edits[*edit].key_number] = revision;
+                }
                 self.steps.push(step);
             }
             Record::Sending(write) => self.last_write = Some(write),
@@ -351,7 +357,7 @@ impl Plan {
                     let edit = &mut self.edits[edit];
                     edit.is_done = write.direction == Direction::Forward;
                     let exists = edit.deadline_ms(write.direction) > write.time_ms;
-                    self.key_revisions.insert(Arc::clone(&edit.key), exists.then_some(revision));
+                    self.key_revisions[edit.key_number] = exists.then_some(revision);
                 }
             }
             Record::Jobs { revision, jobs } => {
@@ -378,11 +384,13 @@ impl Plan {
         let version_bytes = versions.into_iter().flatten().map(size).max().unwrap_or(0);
         let is_escaped = |byte: &u8| matches!(byte, ..b' ' | b'"' | b'\\');
         let key_bytes = values.key.len() + 5 * values.key.bytes().filter(is_escaped).count();
-        let known = self.key_revisions.get_key_value(&*values.key);
-        let key = known.map_or_else(|| values.key.as_str().into(), |(key, _)| Arc::clone(key));
-        self.key_revisions.entry(Arc::clone(&key)).or_default();
+        let entry = self.key_numbers.entry(values.key.as_str().into());
+        let key = Arc::clone(entry.key());
+        let key_number = *entry.or_insert(self.key_revisions.len());
+        self.key_revisions.resize(self.key_numbers.len(), None);
         self.edits.push(Edit {
             key,
+            key_number,
             deadlines_ms: versions.map(|version| {
                 version.as_ref().filter(|it| it.session.is_none()).map_or(0, deadline_ms)
             }),
@@ -402,7 +410,7 @@ impl Plan {
             for edit in step.edits.iter().rev().filter(|edit| done.edits[**edit].is_done) {
                 let Values { key, current, target, read_at_ms } = done.values(*edit)?;
                 edits.push(self.edits.len());
-                revisions.push(done.key_revisions.get(&*key).copied().flatten());
+                revisions.push(done.key_revisions[done.edits[*edit].key_number]);
                 let values = Values { key, current: target, target: current, read_at_ms };
                 self.record(Record::Edit(values))?;
             }
@@ -442,6 +450,11 @@ impl Plan {
     pub(super) fn is_kept(&self, step: &Step) -> bool {
         let mut exclusions = step.edits.iter().filter_map(|edit| self.edits[*edit].exclusion);
         !self.header.request.by_key && exclusions.any(|it| it != Exclusion::Session)
+    }
+
+    /// Returns the revision that `key` has unless another client has written it.
+    pub(super) fn revision_of(&self, key: &str) -> Option<u64> {
+        self.key_revisions[*self.key_numbers.get(key)?]
     }
 
     /// Reads the values of an edit from the saved file.

@@ -102,13 +102,13 @@ pub(super) async fn exclude_later_writes(
         bar.inc(part.changes.len() as u64);
         let is_own = plan.own_revisions.contains(&part.revision);
         for change in part.changes.iter().filter(|it| !is_own && it.key_base64.is_none()) {
-            let Some((key, revision)) = plan.key_revisions.get_key_value(&*change.key) else {
+            let Some((key, number)) = plan.key_numbers.get_key_value(&*change.key) else {
                 continue;
             };
             if change.event != KeyEvent::Expire {
                 blocks.add(key, 0, Some(part.revision));
-            } else if *revision < Some(part.revision) {
-                plan.key_revisions.insert(key.clone(), None);
+            } else if plan.key_revisions[*number] < Some(part.revision) {
+                plan.key_revisions[*number] = None;
             }
         }
     }
@@ -130,7 +130,8 @@ struct Unit {
 #[derive(Default)]
 struct Batch {
     units: Vec<Unit>,
-    keys: HashMap<Arc<str>, usize>,
+    /// The size of the last edit of each key, by its number.
+    keys: HashMap<usize, usize>,
     /// The sum of the sizes in `keys`.
     bytes: usize,
 }
@@ -139,7 +140,7 @@ impl Batch {
     /// Adds `unit`, or returns it if it does not fit. The first unit is added in any case.
     fn add(&mut self, plan: &Plan, unit: Unit) -> Result<(), Unit> {
         let edits = unit.edits.iter().map(|edit| &plan.edits[*edit]);
-        let mut sizes = edits.clone().map(|edit| (&edit.key, edit.request_bytes));
+        let mut sizes = edits.clone().map(|edit| (&edit.key_number, edit.request_bytes));
         let (mut keys, mut bytes) = (self.keys.len(), self.bytes);
         let is_fitting = sizes.all(|(key, size)| {
             let replaced = self.keys.get(key).copied();
@@ -152,7 +153,7 @@ impl Batch {
         }
         for edit in edits {
             // The last edit of a key replaces the earlier ones.
-            let replaced = self.keys.insert(Arc::clone(&edit.key), edit.request_bytes);
+            let replaced = self.keys.insert(edit.key_number, edit.request_bytes);
             self.bytes = self.bytes + edit.request_bytes - replaced.unwrap_or(0);
         }
         self.units.push(unit);
@@ -390,12 +391,21 @@ impl Writer<'_, '_> {
     }
 }
 
-/// Returns each key of `write` with the version that it gets, whose TTL counts from the write.
-fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>)>, Failure> {
-    let mut seen = HashSet::new();
-    let last_edits = write.edits.iter().rev().filter(|edit| seen.insert(&plan.edits[**edit].key));
-    let edits = Vec::from_iter(last_edits.copied());
-    let targets = edits.iter().zip(plan.values_of(&edits)?).map(|(edit, values)| {
+/// Returns the last edit of each key in `write`.
+fn last_edits(plan: &Plan, write: &Write) -> Vec<usize> {
+    let mut seen = HashSet::with_capacity(write.edits.len());
+    let edits = write.edits.iter().rev().copied();
+    edits.filter(|edit| seen.insert(plan.edits[*edit].key_number)).collect()
+}
+
+/// Returns the key of each of `edits`, with the version that `write` gives it. Its TTL counts from the
+/// write.
+fn targets(
+    plan: &Plan,
+    write: &Write,
+    edits: &[usize],
+) -> Result<Vec<(String, Option<KeyVersion>)>, Failure> {
+    let targets = edits.iter().zip(plan.values_of(edits)?).map(|(edit, values)| {
         let version =
             if write.direction == Direction::Rollback { values.current } else { values.target };
         let ttl_ms = plan.edits[*edit].deadline_ms(write.direction).saturating_sub(write.time_ms);
@@ -410,8 +420,9 @@ fn targets(plan: &Plan, write: &Write) -> Result<Vec<(String, Option<KeyVersion>
 
 fn to_txn(plan: &Plan, write: &Write) -> Result<Txn, Failure> {
     let mut txn = Txn::default();
-    for (key, target) in targets(plan, write)? {
-        let revision = plan.key_revisions.get(&*key).copied().flatten();
+    let edits = last_edits(plan, write);
+    for (edit, (key, target)) in edits.iter().zip(targets(plan, write, &edits)?) {
+        let revision = plan.key_revisions[plan.edits[*edit].key_number];
         let exists = revision.is_none().then_some(false);
         txn.conditions.push(Condition {
             key: key.clone(),
@@ -437,9 +448,10 @@ pub(super) async fn resolve_last_request(plan: &mut Plan, client: &Client) -> Re
     let Some(write) = &plan.last_write else {
         return Ok(());
     };
-    let mut targets = HashMap::from_iter(targets(plan, write)?);
+    let mut targets =
+        HashMap::<String, _>::from_iter(targets(plan, write, &last_edits(plan, write))?);
     // The delete of a missing key is not a change.
-    targets.retain(|key, target| target.is_some() || plan.key_revisions[key.as_str()].is_some());
+    targets.retain(|key, target| target.is_some() || plan.revision_of(key).is_some());
     let revision = match find_in_history(plan, &targets, client).await {
         Err(Failure::Client(error)) if error.has_code(Code::Compacted) => {
             find_in_keys(plan, &targets, client).await?
@@ -487,7 +499,7 @@ async fn find_in_keys(
         let is_applied = match (page.items.pop(), target) {
             (None, None) => true,
             (Some(item), Some(target)) => {
-                Some(item.revision) > plan.key_revisions[key.as_str()]
+                Some(item.revision) > plan.revision_of(key)
                     && item.revision == *put_revision.get_or_insert(item.revision)
                     && item.value.as_deref() == Some(target.bytes())
             }
