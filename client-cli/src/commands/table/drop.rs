@@ -5,13 +5,11 @@ use hearth_client::cluster::Member;
 use hearth_client::kv::{Consistency, DeleteOptions};
 use hearth_client::tables::{TableList, TableSummary};
 use hearthdb_api::tables::{CATALOG_PREFIX, OWN_PREFIX, is_inside};
-use hearthdb_model::terminal::shell_flag;
 use serde_json::json;
 
 use crate::data::tables::require_table;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
-use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::paged_delete::delete_in_pages;
 use crate::support::text::format_count;
@@ -19,7 +17,7 @@ use crate::support::text::format_count;
 /// Removes a table of any size.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Removes the indexes, the rows in pages, and then the entry in the catalog. It is \
+    after_help = "Removes the rows in pages, the indexes, and then the entry in the catalog. It is \
         not atomic; if it is interrupted, repeat it. It refuses a table that the application on a member \
         declares. To keep a copy, run `hearth table export` first.\n\n\
         With -o json: {\"prefix\",\"rows\",\"indexes\"}."
@@ -52,17 +50,16 @@ impl DropTable {
         if !self.yes {
             confirm(&format!("Drop {name}, with {}?", describe(table.rows)))?;
         }
-        // Only an admin may drop an index, so any other principal fails before it has deleted a row.
+        // Only an admin may drop an index, or list the tokens. Any other principal must fail before it
+        // has deleted a row.
+        if indexes > 0 {
+            client.tokens().await?;
+        }
+        // The removal of an index would rewrite each row that still exists.
+        let rows = delete_in_pages(client, prefix, output).await?.keys;
         for index in &table.indexes {
             client.drop_index(&index.name).await?;
         }
-        let deletion = delete_in_pages(client, prefix, output).await;
-        if deletion.is_err() && !table.is_declared {
-            let flags = shell_flag("--prefix", prefix) + " --paged";
-            let command = next_command("hearth kv delete", &[], &flags);
-            output.note(&format!("{name} is no longer listed, so run `{command}` instead"));
-        }
-        let rows = deletion?.keys;
         // The entry goes last, so that the command can be repeated.
         client.kv_delete(&format!("{CATALOG_PREFIX}{prefix}"), &DeleteOptions::default()).await?;
         output.json_or_line(
