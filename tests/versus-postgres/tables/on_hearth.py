@@ -225,7 +225,8 @@ class HearthTable:
         self.prepare_rows()
         self.cli("backup", "save", "--force", "backup")
         node, app = self.new_node("restored")
-        self.measure_cli("backup", "restore", "backup", "--data-dir", node.data_dir, "--name", node.name)
+        self.measure_cli("backup", "restore", "backup", "--data-dir", node.data_dir, "--name", node.name,
+                         "--program", self.programs / PROGRAM)
         node.start(hearthd=self.programs / PROGRAM)
         self.check_node(app)
         self.bed.kill(node.process.pid)
