@@ -36,8 +36,8 @@ impl RaftStore {
         Ok(read.map_err(read_error)?.pop().unwrap_or_default())
     }
 
-    /// Returns the values of `records`, in order. The caller must bound their total size. They may
-    /// share their memory. A read that `is_scan` does not fill the cache.
+    /// Returns the values of `records`, in order. The caller must bound their total size. A read
+    /// that `is_scan` does not fill the cache.
     ///
     /// # Errors
     /// See [`RaftStore::read_value`].

@@ -51,10 +51,8 @@ pub async fn read_values(
     }
     let values: Vec<Bytes> = values.into_iter().flatten().collect();
     assert_eq!(values.len(), records.len(), "a value was not read");
-    for &at in &misses {
-        // A slice would keep its neighbours in memory.
-        let copy = (misses.len() > 1).then(|| Bytes::copy_from_slice(&values[at]));
-        records[at].cache(copy.as_ref().unwrap_or(&values[at]));
+    for at in misses {
+        records[at].cache(&values[at]);
     }
     Ok(values)
 }

@@ -11,13 +11,15 @@ use crate::value_log::{Segment, ValueFile, ValueRef};
 
 /// Maximum number of unwanted bytes between two values of one read. Copying them costs about as much
 /// as a system call.
-const GAP_BYTES_MAX: u32 = 2048;
+const GAP_BYTES_MAX: usize = 2048;
+/// The values of one read begin in the same block of this size, which bounds its buffer.
+const RUN_BLOCK_BYTES: usize = 256 << 10;
 
 /// Reads and verifies each value into its slot. Unless it `may_block`, it reads only from open files
 /// and the page cache. A failure leaves the slot empty, for a single read to diagnose.
 ///
-/// The disk gets all requests at once, in the order of the files and offsets. Neighbours share a
-/// buffer of at most twice their size.
+/// The disk gets all requests at once, in the order of the files and offsets. Each value gets
+/// its own allocation, so that it keeps no other bytes in memory.
 pub(crate) fn read_batch<'a>(
     values: impl Iterator<Item = (&'a Segment, ValueRef, &'a mut Option<Bytes>)>,
     may_block: bool,
@@ -33,9 +35,10 @@ pub(crate) fn read_batch<'a>(
     });
     let mut located: Vec<_> = located.collect();
     located.sort_unstable_by_key(|(file, range, ..)| (file.number, range.start));
-    let runs = located.chunk_by_mut(|(file, previous, ..), (next_file, next, value, _)| {
+    let runs = located.chunk_by_mut(|(file, previous, ..), (next_file, next, ..)| {
         file.number == next_file.number
-            && next.start <= previous.end + value.bytes.min(GAP_BYTES_MAX) as usize
+            && next.start <= previous.end + GAP_BYTES_MAX
+            && next.start / RUN_BLOCK_BYTES == previous.start / RUN_BLOCK_BYTES
     });
     let runs = runs.map(|run| {
         let end = run.iter().fold(0, |end, it| it.1.end.max(end));
@@ -72,10 +75,13 @@ pub(crate) fn read_batch<'a>(
         if !is_read {
             return;
         }
-        let buffer = Bytes::from(buffer);
+        if let [(_, _, value, slot)] = run {
+            **slot = value.matches(&buffer).then(|| buffer.into());
+            continue;
+        }
         for (_, range, value, slot) in run {
-            let bytes = buffer.slice(range.start - start..range.end - start);
-            **slot = value.matches(&bytes).then_some(bytes);
+            let bytes = &buffer[range.start - start..range.end - start];
+            **slot = value.matches(bytes).then(|| Bytes::copy_from_slice(bytes));
         }
     }
 }
