@@ -3,10 +3,12 @@
 use std::cmp::Ordering;
 
 use hearthdb_api::columns::{ColumnInfo, ColumnType};
-use hearthdb_api::tables::{RowItem, TableSummary};
+use hearthdb_api::tables::TableSummary;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::problem::Problem;
-use hearthdb_store::schema::{Fields, compare_to_text};
+use hearthdb_store::schema::{Fields, PlainPart, compare_to_text};
+
+use super::rows::Item;
 
 #[derive(Clone, Copy)]
 pub(super) enum Operator {
@@ -91,11 +93,16 @@ impl<'a> ColumnFilter<'a> {
     }
 
     /// As in SQL, null satisfies no comparison. A row without the column has its default.
-    pub(super) fn matches(&self, item: &RowItem) -> bool {
+    pub(super) fn matches(&self, item: &Item<'_>) -> bool {
+        let part_json;
         let json = match self.part {
-            Some(part) => item.primary_key.as_ref().and_then(|parts| Some(parts.get(part)?.get())),
+            Some(part) => {
+                let part = item.primary_key.as_ref().and_then(|parts| parts.get(part));
+                part_json = part.map(PlainPart::to_json);
+                part_json.as_deref()
+            }
             None => {
-                let fields = item.row.as_ref().and_then(|row| Fields::parse(row.get()));
+                let fields = item.row.and_then(|row| Fields::parse(row.get()));
                 let stored = fields.and_then(|fields| fields.column(self.name, &self.info));
                 stored.or(self.info.default.as_deref())
             }

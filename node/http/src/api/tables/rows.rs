@@ -1,14 +1,17 @@
 //! `GET /v1/tables/{table}`: reads a page of rows, by primary key or by an index.
 
+use std::borrow::Cow;
+
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use bytes::Bytes;
 use hearthdb_api::encoding::Base64;
 use hearthdb_api::headers::HEARTH_REVISION;
 use hearthdb_api::kv::PAGE_KEYS_MAX;
-use hearthdb_api::tables::{RowItem, RowPage, TableSummary};
+#[cfg(test)]
+use hearthdb_api::tables::RowPage;
+use hearthdb_api::tables::TableSummary;
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
 use hearthdb_server::request::caller::{Caller, Consistency};
@@ -16,7 +19,8 @@ use hearthdb_server::request::problem::Problem;
 use hearthdb_state::command::key::{Key, KeyRange};
 use hearthdb_state::mvcc::range::{RangePage, RangeRequest};
 use hearthdb_state::state::contents::View;
-use hearthdb_store::schema::{decode_plain_name, encode_plain_name};
+use hearthdb_store::schema::{PlainPart, decode_plain_name, encode_plain_name};
+use serde::Serialize;
 use serde_json::value::RawValue;
 
 use super::filter::{ColumnFilter, Operator};
@@ -92,6 +96,31 @@ pub(crate) struct RowQuery {
     value: Option<String>,
 }
 
+/// A [`RowPage`](hearthdb_api::tables::RowPage) that borrows its keys and rows.
+#[derive(Serialize)]
+struct Page<'a> {
+    revision: u64,
+    items: Vec<Item<'a>>,
+    next: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    count: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scanned: Option<u64>,
+}
+
+/// A [`RowItem`](hearthdb_api::tables::RowItem) that borrows its key and row.
+#[derive(Serialize)]
+pub(super) struct Item<'a> {
+    key: Cow<'a, str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) primary_key: Option<Vec<PlainPart>>,
+    revision: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) row: Option<&'a RawValue>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Base64<&'a [u8]>>,
+}
+
 /// List the rows of a table
 ///
 /// `?equal=148` returns the row with that primary key, and `?index=customer&equal=15` the rows with
@@ -138,9 +167,9 @@ pub(crate) async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> 
     };
     let (page, values, reservation) =
         read_page(caller, request, view, scan_permit, read, page_memory_bytes).await?;
-    let items = page.records.iter().zip(values);
+    let items = page.records.iter().zip(&values);
     let last = page.records.last().filter(|_| page.has_more);
-    let body = RowPage {
+    let body = Page {
         revision: page.revision,
         items: items
             .map(|((key, it), value)| to_item(&table, index, key, it.revision, value))
@@ -205,20 +234,24 @@ fn page_memory_bytes(page: &RangePage) -> usize {
 }
 
 /// With an `index`, the `position` is a term followed by the key.
-fn to_item(
+fn to_item<'a>(
     table: &TableSummary,
     index: Option<&IndexDefinition>,
-    position: &Key,
+    position: &'a Key,
     revision: u64,
-    value: Bytes,
-) -> RowItem {
-    let text = position.to_string_lossy();
-    let key = index.and_then(|index| index.row_key(&text)).unwrap_or(&text);
-    let name = key.strip_prefix(&table.prefix).filter(|_| position.as_binary().is_none());
-    let primary_key = name.and_then(|name| decode_plain_name(&table.key, name)).and_then(|parts| {
-        parts.iter().map(|part| RawValue::from_string(part.to_json()).ok()).collect()
-    });
-    let row = serde_json::from_slice::<Box<RawValue>>(&value).ok();
-    let value = row.is_none().then(|| Base64(value.into()));
-    RowItem { key: key.to_owned(), primary_key, revision, row, value }
+    value: &'a [u8],
+) -> Item<'a> {
+    let (key, primary_key) = match str::from_utf8(position) {
+        Ok(text) => {
+            let key = index.and_then(|index| index.row_key(text)).unwrap_or(text);
+            let name = key.strip_prefix(&table.prefix);
+            (key.into(), name.and_then(|name| decode_plain_name(&table.key, name)))
+        }
+        Err(_) => {
+            let text = position.to_string_lossy();
+            (index.and_then(|index| index.row_key(&text)).unwrap_or(&text).to_owned().into(), None)
+        }
+    };
+    let row = serde_json::from_slice::<&RawValue>(value).ok();
+    Item { key, primary_key, revision, row, value: row.is_none().then_some(Base64(value)) }
 }

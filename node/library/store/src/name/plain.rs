@@ -4,6 +4,8 @@
 use std::str::FromStr;
 
 use hearthdb_api::tables::{KeyColumn, KeyType, TableSummary};
+use serde::ser::{Error, Serialize, Serializer};
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::{NamePart, append_leading_part, decode_name, take_leading_part};
@@ -26,6 +28,20 @@ impl PlainPart {
             Self::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
             Self::Integer(digits) => digits.clone(),
             Self::Boolean(value) => value.to_string(),
+        }
+    }
+}
+
+/// Writes the same JSON as [`PlainPart::to_json`].
+impl Serialize for PlainPart {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self::Text(text) => serializer.serialize_str(text),
+            Self::Integer(digits) => {
+                let number: &RawValue = serde_json::from_str(digits).map_err(S::Error::custom)?;
+                number.serialize(serializer)
+            }
+            Self::Boolean(value) => serializer.serialize_bool(*value),
         }
     }
 }
@@ -152,6 +168,7 @@ mod tests {
             let parts = decode_plain_name(&columns, &stored).unwrap();
             let json = Vec::from_iter(parts.iter().map(PlainPart::to_json)).join(",");
             prop_assert_eq!(format!("[{json}]"), serde_json::to_string(&name).unwrap());
+            prop_assert_eq!(format!("[{json}]"), serde_json::to_string(&parts).unwrap());
         }
     }
 
