@@ -8,10 +8,19 @@ pub fn is_control(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
+/// Returns whether `text` has a character for which [`is_control`] holds.
+pub fn has_control(text: &str) -> bool {
+    // Each of them begins with one of these bytes. Without an early exit, the compiler tests many
+    // bytes at once.
+    let may_be_control = |byte| matches!(byte, ..b' ' | 0x7f | 0xc2 | 0xe2);
+    text.bytes().fold(false, |found, byte| found | may_be_control(byte))
+        && text.contains(is_control)
+}
+
 /// Returns `text` as one harmless line. Control characters become JSON's escapes, such as `\n` and
 /// `\u001b`, so compact JSON keeps its meaning.
 pub fn escape_line(text: &str) -> String {
-    if !text.contains(is_control) {
+    if !has_control(text) {
         return text.to_owned();
     }
     let mut escaped = String::with_capacity(text.len());
@@ -27,6 +36,9 @@ pub fn escape_line(text: &str) -> String {
 
 /// Like [`escape_line`], but keeps tabs and line ends (LF and CRLF).
 pub fn escape_lines(text: &str) -> String {
+    if !has_control(text) {
+        return text.to_owned();
+    }
     let mut escaped = String::with_capacity(text.len());
     for piece in text.split_inclusive(['\n', '\t']) {
         let content = ["\r\n", "\n", "\t"].iter().find_map(|end| piece.strip_suffix(end));
@@ -95,6 +107,13 @@ mod tests {
     use super::*;
 
     const HOSTILE: &str = "a\x1b[2J\u{9b}1\u{202e}\x7f\r日本\t\r\n";
+
+    #[test]
+    fn has_control_agrees_with_is_control() {
+        for c in '\0'..='\u{ffff}' {
+            assert_eq!(has_control(&format!("a{c}é")), is_control(c), "{c:?}");
+        }
+    }
 
     #[test]
     fn escapes_control_characters() {

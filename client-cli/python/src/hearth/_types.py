@@ -1,4 +1,5 @@
 import base64
+import binascii
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -96,7 +97,7 @@ def parse_key(item: Json) -> str:
 
 def parse_entry(item: Json) -> Entry:
     ttl = item.get("expires_in_ms")
-    return Entry(parse_key(item), base64.b64decode(item["value"]), item["revision"],
+    return Entry(parse_key(item), binascii.a2b_base64(item["value"]), item["revision"],
                  item["version"], None if ttl is None else ttl / 1000)
 
 

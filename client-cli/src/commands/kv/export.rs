@@ -1,17 +1,19 @@
 //! `hearth kv export`
 
+use std::io;
 use std::time::SystemTime;
 
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
+use tokio::task::spawn_blocking;
 
 use super::format::format_key_count;
 use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::data::moment::PastArgs;
 use crate::support::arguments::{ConsistencyArgs, KeyRangeArgs};
 use crate::support::failure::Failure;
-use crate::support::output::Output;
+use crate::support::output::{Format, Output};
 use crate::support::progress::output_counter;
 
 /// Prints keys and values as JSON lines, for `hearth kv import`.
@@ -51,21 +53,21 @@ impl Export {
         let mut paginator = client.kv_paginate(options.clone());
         let progress = output_counter("keys", output);
         let (mut revision, mut keys, mut session_keys) = (None, 0, 0);
-        while let Some(page) = paginator.next_page().await? {
-            let now = SystemTime::now();
-            let lines = page.items.into_iter().map(|item| to_line(item, now));
-            let lines = lines.collect::<Result<Vec<_>, _>>()?;
+        let mut next = paginator.next_page().await;
+        while let Some(page) = next? {
+            let (now, items) = (SystemTime::now(), page.items);
+            keys += items.len() as u64;
+            session_keys += items.iter().filter(|item| item.session.is_some()).count();
+            let lines = spawn_blocking(move || to_lines(items, now));
+            next = paginator.next_page().await;
+            let lines = lines.await.map_err(|error| Failure::Failed(error.to_string()))??;
             if revision.replace(page.revision).is_none() {
                 output.json(&Line {
                     begin_export: Some(Begin { revision: page.revision }),
                     ..Line::default()
                 })?;
             }
-            for line in lines {
-                keys += 1;
-                session_keys += u64::from(line.session.is_some());
-                output.json(&line)?;
-            }
+            output.bytes(&lines)?;
             progress.set_position(keys);
         }
         drop(progress);
@@ -112,7 +114,15 @@ async fn add_tables(
     Ok(())
 }
 
-/// Converts an item that was received at `now`.
+/// Encodes the items of a page that was received at `now`.
+fn to_lines(items: Vec<Item>, now: SystemTime) -> Result<Vec<u8>, Failure> {
+    let mut lines = Vec::new();
+    let mut output = Output::to_writers(Format::Json, &mut lines, io::sink());
+    items.into_iter().try_for_each(|item| output.json(&to_line(item, now)?))?;
+    drop(output);
+    Ok(lines)
+}
+
 fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {
     if let Some(key) = item.binary_key {
         return Err(Failure::Failed(format!(

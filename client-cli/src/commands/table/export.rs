@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use hearth_client::tables::{ColumnInfo, ColumnType, TableSummary};
 use hearthdb_api::columns::VALUE_COLUMN;
-use hearthdb_model::terminal::{escape_lines, is_control};
+use hearthdb_model::terminal::{escape_lines, has_control};
 use serde_json::value::RawValue;
 use tempfile::SpooledTempFile;
 
@@ -195,7 +195,7 @@ impl Encode for JsonLines {
         });
         let start = lines.len();
         push_json_object(lines, members);
-        if lines[start..].contains(is_control) {
+        if has_control(&lines[start..]) {
             let line = lines.split_off(start);
             lines.push_str(&escape_lines(&line));
         }
