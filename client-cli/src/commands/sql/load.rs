@@ -17,10 +17,11 @@ use crate::data::stage::stage_table;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-/// Every cell is read as text. The limit of a line fits the largest row, with its defaults.
+/// Every cell is read as text.
 const CSV_OPTIONS: &str = "auto_detect = false, header = false, delim = ',', quote = '\"', \
-    escape = '\"', new_line = '\\n', allow_quoted_nulls = false, max_line_size = 16000000, \
-    buffer_size = 16000000";
+    escape = '\"', new_line = '\\n', allow_quoted_nulls = false";
+/// Minimum size of DuckDB's buffers. Its threads share a file in parts of that size.
+const BUFFER_BYTES_MIN: usize = 1 << 20;
 const KEY_COLUMNS: [(&str, SqlType); 6] = [
     ("key", VARCHAR),
     ("value", VARCHAR),
@@ -44,6 +45,8 @@ pub(super) struct Overrides {
 pub(super) struct LoadedTable {
     columns: Vec<SqlColumn>,
     has_multiline_text: bool,
+    /// No row is longer.
+    row_bytes_max: usize,
 }
 
 struct SqlColumn {
@@ -55,15 +58,16 @@ struct SqlColumn {
     refusal: Option<String>,
 }
 
-/// A file that counts its line ends.
+/// A file that counts its line ends. Each write must consist of whole rows.
 struct CsvFile {
     file: BufWriter<File>,
     lines: u64,
+    write_bytes_max: usize,
 }
 
 impl CsvFile {
     fn create(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: BufWriter::new(File::create(path)?), lines: 0 })
+        Ok(Self { file: BufWriter::new(File::create(path)?), lines: 0, write_bytes_max: 0 })
     }
 
     fn add_row(&mut self, cells: &[Cell<'_>]) -> Result<(), Failure> {
@@ -74,12 +78,17 @@ impl CsvFile {
 
     fn finish(mut self, rows: u64, columns: Vec<SqlColumn>) -> Result<LoadedTable, Failure> {
         self.flush().map_err(file_failure)?;
-        Ok(LoadedTable { columns, has_multiline_text: self.lines > rows })
+        Ok(LoadedTable {
+            columns,
+            has_multiline_text: self.lines > rows,
+            row_bytes_max: self.write_bytes_max,
+        })
     }
 }
 
 impl Write for CsvFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_bytes_max = self.write_bytes_max.max(bytes.len());
         let written = self.file.write(bytes)?;
         self.lines += memchr::memchr_iter(b'\n', &bytes[..written]).count() as u64;
         Ok(written)
@@ -194,8 +203,10 @@ impl LoadedTable {
         }
         // A parallel reader must guess where a row begins, and fails if a text looks like rows.
         let is_parallel = !self.has_multiline_text;
+        let bytes = BUFFER_BYTES_MIN.max(2 * self.row_bytes_max);
         format!(
-            "SELECT {} FROM read_csv({}, {CSV_OPTIONS}, parallel = {is_parallel}, columns = {{{}}})",
+            "SELECT {} FROM read_csv({}, {CSV_OPTIONS}, max_line_size = {bytes}, \
+             buffer_size = {bytes}, parallel = {is_parallel}, columns = {{{}}})",
             values.join(", "),
             literal(file),
             texts.join(", ")
