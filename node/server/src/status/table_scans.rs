@@ -22,6 +22,8 @@ pub const STALE_TOPIC: Topic<(), bool> = Topic::report("stale_release", Encoding
 pub const DECLARED_TOPIC: Topic<(), Vec<String>> = Topic::report("declared_tables", Encoding::JSON);
 /// The backfill of the defaults of an index or a search is named by this, and the name of that.
 pub const DEFAULTS_PREFIX: &str = "defaults:";
+/// Begins the reason of the row at which a backfill has paused.
+pub const PAUSED_REASON: &str = "the backfill has paused until the store has capacity";
 
 /// The latest report of each backfill and row check.
 pub struct TableScans {
@@ -96,8 +98,8 @@ impl TableScans {
             return Ok(());
         }
         let detail = format!(
-            "the index {index} lacks rows whose default cannot be stored. Correct the rows that \
-             `hearth status` lists"
+            "the index {index} lacks rows whose default cannot be stored. Run `hearth status` for \
+             the rows and their remedy"
         );
         Err(Problem::new(Code::IndexUnavailable, detail).with_retryable(false))
     }
@@ -150,10 +152,14 @@ impl TableScans {
 
     /// Describes the scan that the node's start waits for. The probes are public, so this names no row.
     pub(crate) fn unready_reason(&self) -> Option<Unready> {
-        if self.failure.lock().is_some() {
-            let reason = "this release cannot read or fill some rows. Correct those that `hearth \
-                          status` or this node's log lists, or roll back";
-            return Some(Unready::new(reason));
+        if let Some(failure) = &*self.failure.lock() {
+            return Some(Unready::new(if failure.contains(PAUSED_REASON) {
+                "a backfill has paused until the store has capacity. Delete data, raise the limit \
+                 that `hearth status` names, or roll back"
+            } else {
+                "this release cannot read or fill some rows. Correct those that `hearth status` or \
+                 this node's log lists, or roll back"
+            }));
         }
         let scans = self.scans.lock();
         let scan = scans.values().find(|scan| scan.state == TableScanState::Scanning)?;

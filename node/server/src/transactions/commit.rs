@@ -19,7 +19,7 @@ use crate::transactions::local_store::WriteKind;
 use crate::transactions::read_set::{read_keys_of, to_conditions};
 use crate::transactions::scheduler::Scheduler;
 use crate::transactions::view::Freshness;
-use crate::transactions::{catalog, once, setup};
+use crate::transactions::{catalog, headroom, once, setup};
 
 /// With this ratio of their costs, a commit is a bulk request for its reads from about 1,000 on.
 const READS_PER_WRITE: usize = 8;
@@ -145,6 +145,9 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         or_else: Vec::new(),
     };
     txn.conditions.extend(catalog.as_deref().map(catalog::condition));
+    if let Some(start) = &store.pass_start {
+        headroom::check(start, &view, &txn)?;
+    }
     let level = view.feature_level();
     drop((view, permit));
     caller.pace(cost).await?;

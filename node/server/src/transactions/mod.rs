@@ -33,6 +33,7 @@
 //! [`once`] adds the record of an exactly-once request to a commit, and [`setup`] makes calls wait
 //! instead of fail while the application starts. [`position`] keeps local reads from going back in time.
 //! [`rights`] decides whom a store acts for, and [`web_sessions`] ends streams at a logout.
+//! [`headroom`] keeps a backfill from filling the store.
 //!
 //! # Known shortcomings
 //! All busy keys of a cluster take turns with each other. A closure that only reads runs twice if its
@@ -44,6 +45,7 @@ mod catalog;
 mod commit;
 mod confirm;
 mod convert;
+mod headroom;
 mod list_memory;
 mod live;
 pub mod local_store;

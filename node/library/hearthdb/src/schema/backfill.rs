@@ -21,7 +21,7 @@ use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 use hearthdb_monitoring::log_throttle::LogThrottle;
 use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_server::status::table_scans::DEFAULTS_PREFIX;
+use hearthdb_server::status::table_scans::{DEFAULTS_PREFIX, PAUSED_REASON};
 use hearthdb_server::table_follower::{Row, TableWatch, changed_rows, wait_for_store};
 use hearthdb_state::command::key::Key;
 use hearthdb_state::state::record::PinnedRecord;
@@ -31,7 +31,7 @@ use hearthdb_store::schema::{Backfill, Defaults, FillOutcome, STEP_ROWS, TableDe
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::schema::batch::{BatchWriter, OUTAGE_DELAY};
+use crate::schema::batch::{BatchWriter, OUTAGE_DELAY, RowResult};
 use crate::schema::checkpoint::Checkpoint;
 use crate::schema::guard::ReleaseGuard;
 use crate::schema::history::Unit;
@@ -78,6 +78,8 @@ pub(super) struct BackfillTask {
     checkpoint: Option<Checkpoint>,
     /// The number of rows that it has read since it last saved the checkpoint.
     unsaved_rows: usize,
+    /// Whether the store has lacked capacity since the latest pass began.
+    is_paused: bool,
 }
 
 impl BackfillTask {
@@ -127,6 +129,7 @@ impl BackfillTask {
             first_pass: None,
             checkpoint: None,
             unsaved_rows: 0,
+            is_paused: false,
         }
     }
 
@@ -210,7 +213,7 @@ impl BackfillTask {
                 written?;
             }
             self.fill_written(raft, &mut writes).await?;
-            if self.report.forgotten_failures > 0 && next_pass_at <= Instant::now() {
+            if self.report.needs_pass() && next_pass_at <= Instant::now() {
                 break;
             }
             if retry_at <= Instant::now() {
@@ -228,7 +231,7 @@ impl BackfillTask {
         Ok(())
     }
 
-    /// Returns the time that the pass took.
+    /// Returns the time that the pass took. It ends early if the store lacks capacity.
     async fn make_pass(
         &mut self,
         raft: &RaftStore,
@@ -238,13 +241,19 @@ impl BackfillTask {
         let changed_before = self.report.status.rows_changed;
         // These count until the pass has seen their rows again, or else a release could start meanwhile.
         let old_failures = self.report.forgotten_failures;
+        self.is_paused = false;
+        if self.first_pass.is_some() {
+            self.writer.first_pass_store = Some(self.writer.guard.first_pass_store(raft));
+        }
         let mut pass = self.report.begin_pass(raft)?;
         if let Some(checkpoint) = &self.checkpoint {
             pass.known_revision = checkpoint.load().await?;
         }
         self.report.publish();
         let mut unchanged = 0;
-        while let Some(page) = pass.next_page(raft)? {
+        while !self.is_paused
+            && let Some(page) = pass.next_page(raft)?
+        {
             self.report.count_page(&pass, &page);
             self.unsaved_rows += page.len();
             unchanged += self.fill_matching(raft, page).await?;
@@ -254,6 +263,12 @@ impl BackfillTask {
             tokio::task::consume_budget().await;
         }
         self.report.forgotten_failures -= old_failures;
+        if self.is_paused {
+            self.report.forgotten_failures = self.report.forgotten_failures.max(old_failures);
+        } else {
+            self.report.pause = None;
+            self.writer.first_pass_store = None;
+        }
         if self.unsaved_rows > 0 {
             self.save_checkpoint(raft, writes).await?;
         }
@@ -267,6 +282,7 @@ impl BackfillTask {
             changed = status.rows_changed - changed_before,
             unchanged,
             failed = status.rows_failed,
+            paused = self.is_paused,
             took = ?started.elapsed(),
             "the backfill has made a pass"
         );
@@ -285,7 +301,7 @@ impl BackfillTask {
         }
         let revision = raft.watched_revision();
         self.fill_written(raft, writes).await?;
-        let has_failures = !self.report.failures.is_empty() || self.report.forgotten_failures > 0;
+        let has_failures = !self.report.failures.is_empty() || self.report.needs_pass();
         if let Some(checkpoint) =
             self.checkpoint.as_ref().filter(|_| !has_failures && !writes.is_behind)
         {
@@ -335,14 +351,19 @@ impl BackfillTask {
         }
         let mut unchanged = 0;
         let mut overtaken = 0;
-        for (key, result) in self.writer.fill_all(&candidates).await? {
+        let candidate_count = candidates.len();
+        for (key, result) in self.writer.fill_all(candidates).await? {
             let key = Key::from(key.as_bytes());
             match result {
-                Ok(FillOutcome::Changed) => self.report.status.rows_changed += 1,
-                Ok(FillOutcome::Unchanged) => unchanged += 1,
-                Ok(FillOutcome::NoMatch) => overtaken += 1,
-                Err(reason) => {
+                RowResult::Done(FillOutcome::Changed) => self.report.status.rows_changed += 1,
+                RowResult::Done(FillOutcome::Unchanged) => unchanged += 1,
+                RowResult::Done(FillOutcome::NoMatch) => overtaken += 1,
+                RowResult::Failed(reason) => {
                     self.fail(key, &reason);
+                    continue;
+                }
+                RowResult::StoreFull(reason) => {
+                    self.pause(key, &reason);
                     continue;
                 }
             }
@@ -350,10 +371,19 @@ impl BackfillTask {
         }
         self.report.publish();
         // Nodes that work on the same rows would keep making each other's transactions conflict.
-        if 2 * overtaken > candidates.len() {
+        if 2 * overtaken > candidate_count {
             sleep(YIELD_TIME_MAX.mul_f64(rand::random())).await;
         }
         Ok(unchanged)
+    }
+
+    fn pause(&mut self, key: Key, reason: &str) {
+        self.is_paused = true;
+        let reason = format!("{PAUSED_REASON}: {reason}");
+        if self.report.pause.is_none() {
+            tracing::error!(backfill = self.name, "{reason}");
+        }
+        self.report.pause = Some((key, reason));
     }
 
     fn fail(&mut self, key: Key, reason: &str) {

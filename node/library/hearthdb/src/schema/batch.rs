@@ -9,7 +9,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_store::schema::{Backfill, FillOutcome, PageCursor, Pages, STEP_ROWS};
-use hearthdb_store::{Code, Error, Transaction};
+use hearthdb_store::{Code, Error, Store, Transaction};
 use tokio::time::sleep;
 
 use crate::schema::guard::{ReleaseGuard, read_history};
@@ -18,8 +18,13 @@ use crate::schema::scan::{describe, describe_panic};
 
 pub(super) const OUTAGE_DELAY: Duration = Duration::from_secs(1);
 
-/// The outcome of one row, or the reason why it has failed.
-type RowResult<'a> = (&'a str, Result<FillOutcome, String>);
+/// The outcome of one row, or the reason why it has none.
+pub(super) enum RowResult {
+    Done(FillOutcome),
+    Failed(String),
+    /// The later rows were not tried.
+    StoreFull(String),
+}
 
 /// The reason why a batch has not committed, by its remedy.
 enum BatchError {
@@ -47,6 +52,8 @@ impl From<Error> for BatchError {
 pub(super) struct BatchWriter {
     pub(super) node: Arc<NodeState>,
     pub(super) guard: ReleaseGuard,
+    /// Set until a pass is complete. Later fills belong to ordinary writes, and have their limits.
+    pub(super) first_pass_store: Option<Store>,
     pub(super) backfill: Arc<dyn Backfill>,
     /// It stops once this unit is stale. Defaults are filled in for as long as their release may serve.
     pub(super) unit: Unit,
@@ -64,41 +71,48 @@ impl BatchWriter {
         guard: &ReleaseGuard,
     ) -> Self {
         let predecessors = predecessors.into();
-        Self { node: Arc::clone(node), guard: guard.clone(), backfill, unit, predecessors }
+        Self {
+            node: Arc::clone(node),
+            guard: guard.clone(),
+            first_pass_store: None,
+            backfill,
+            unit,
+            predecessors,
+        }
     }
 
     /// Fails only if the node is stopping.
-    pub(super) async fn fill_all<'a>(
+    pub(super) async fn fill_all(
         &self,
-        keys: &'a [String],
-    ) -> anyhow::Result<Vec<RowResult<'a>>> {
-        let mut pages = Pages::new(keys.to_vec(), STEP_ROWS);
+        keys: Vec<String>,
+    ) -> anyhow::Result<Vec<(String, RowResult)>> {
+        let mut pages = Pages::new(keys, STEP_ROWS);
         let mut results = Vec::new();
         // One at a time, because the reads of other requests wait until the batches before them are applied.
         while let Some(batch) = pages.current() {
             ensure!(!self.node.is_stopping(), "the node is stopping");
-            let done = results.len();
-            let keys = keys[done..][..batch.len()].iter().map(String::as_str);
             let result = self.fill(batch).await;
-            match result {
-                Ok(outcomes) => results.extend(keys.zip(outcomes.into_iter().map(Ok))),
+            let row_results = match result {
+                Ok(outcomes) => Vec::from_iter(outcomes.into_iter().map(RowResult::Done)),
                 Err(BatchError::Outage | BatchError::Stale) => {
                     sleep(OUTAGE_DELAY).await;
                     continue;
                 }
                 Err(BatchError::Rows(_)) if pages.shrink() => continue,
-                Err(BatchError::Rows(reason) | BatchError::StoreFull(reason)) => {
-                    results.extend(keys.map(|key| (key, Err(reason.clone()))));
+                Err(BatchError::Rows(reason)) => vec![RowResult::Failed(reason)],
+                Err(BatchError::StoreFull(reason)) => {
+                    results.extend(pages.advance(1).zip([RowResult::StoreFull(reason)]));
+                    break;
                 }
-            }
-            pages.advance(results.len() - done);
+            };
+            results.extend(pages.advance(row_results.len()).zip(row_results));
         }
         Ok(results)
     }
 
     /// Returns the outcomes of the first rows of `batch`.
     fn fill(&self, batch: &[String]) -> BoxFuture<'static, Result<Vec<FillOutcome>, BatchError>> {
-        let store = self.guard.store.clone();
+        let store = self.first_pass_store.as_ref().unwrap_or(&self.guard.store).clone();
         let guard = self.guard.clone();
         let backfill = Arc::clone(&self.backfill);
         let predecessors = Arc::clone(&self.predecessors);

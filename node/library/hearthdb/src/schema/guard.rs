@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use hearthdb_monitoring::log_throttle::LogThrottle;
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::{QuotaUsage, RaftStore};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::status::application_health::STALE_REASON;
 use hearthdb_server::status::table_scans::query_unreachable_members;
 use hearthdb_server::table_follower::wait_for_store;
 use hearthdb_server::transactions::local_store::LocalStore;
+use hearthdb_server::transactions::scheduler::Scheduler;
 use hearthdb_store::{Code, Error, Result, Store, Transaction};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -50,6 +51,9 @@ pub(crate) struct ReleaseGuard {
     node: Weak<NodeState>,
     /// Its writes need no admission.
     pub(super) store: Store,
+    scheduler: Arc<Scheduler>,
+    /// The usage when the first backfill began. They share it, or each would halve the headroom again.
+    first_usage: Arc<OnceLock<QuotaUsage>>,
 }
 
 impl ReleaseGuard {
@@ -82,7 +86,9 @@ impl ReleaseGuard {
             is_forced,
             contact_deadline: Arc::default(),
             node: Arc::downgrade(node),
-            store: LocalStore::for_backfills(&context.scheduler),
+            store: LocalStore::for_backfills(&context.scheduler, None),
+            scheduler: Arc::clone(&context.scheduler),
+            first_usage: Arc::default(),
         };
         if has_release {
             share_identity(node, identity.clone());
@@ -247,6 +253,12 @@ impl ReleaseGuard {
         history.start(&self.identity(), self.member_id()?);
         write_history(tx, stored, &history);
         add_release(tx, ReleaseRecord::unchecked(self.version)).await
+    }
+
+    /// Like [`ReleaseGuard::store`], but it leaves a part of each quota to other writes.
+    pub(super) fn first_pass_store(&self, raft: &RaftStore) -> Store {
+        let usage = self.first_usage.get_or_init(|| raft.quota_usage());
+        LocalStore::for_backfills(&self.scheduler, Some(*usage))
     }
 
     /// Returns whether this node knows that its release or its build is stale, and reports that once.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hearthdb_api::tables::TableScan;
 use hearthdb_raft::{RaftStore, ReadError};
 use hearthdb_server::request::node_state::NodeState;
+use hearthdb_server::status::table_scans::PAUSED_REASON;
 use hearthdb_server::table_follower::wait_for_store;
 use hearthdb_store::backend::Declaration;
 use hearthdb_store::schema::TableDeclaration;
@@ -44,9 +45,14 @@ pub(super) async fn wait_until_passed(
 
 /// Also logs the failure, if it is new.
 fn record_failure(node: &NodeState, lines: &[String]) {
-    let summary = "this release is not ready, because of the rows below. If a field is new, make it an \
-                   Option or give it #[serde(default)]. If the rows are wrong, correct them, and this \
-                   node continues. See the runbook of the alert HearthRowCheckFailed";
+    let summary = if lines.iter().any(|line| line.contains(PAUSED_REASON)) {
+        "this release is not ready, because a backfill lacks capacity. Delete data or raise the limit \
+         below, and this node continues. See the runbook of the alert HearthBackfillFailing"
+    } else {
+        "this release is not ready, because of the rows below. If a field is new, make it an Option or \
+         give it #[serde(default)]. If the rows are wrong, correct them, and this node continues. See \
+         the runbook of the alert HearthRowCheckFailed"
+    };
     let failure = Some([summary, &lines.join("\n")].join("\n"));
     if node.hosted.table_scans.failure() != failure {
         tracing::error!("{summary}");

@@ -104,6 +104,9 @@ pub(super) struct Report {
     pub(super) failures: BTreeMap<Key, String>,
     /// The number of other failures, which only a complete pass can lower.
     pub(super) forgotten_failures: u64,
+    /// The row at which a backfill has paused for lack of capacity, with the reason. It stands for all rows
+    /// that are left, so only a complete pass clears it.
+    pub(super) pause: Option<(Key, String)>,
 }
 
 impl Report {
@@ -121,7 +124,8 @@ impl Report {
             rows_failed: 0,
             failures: Vec::new(),
         };
-        Self { node: Arc::clone(node), status, failures: BTreeMap::new(), forgotten_failures: 0 }
+        let node = Arc::clone(node);
+        Self { node, status, failures: BTreeMap::new(), forgotten_failures: 0, pause: None }
     }
 
     /// Begins a pass over the table.
@@ -149,14 +153,20 @@ impl Report {
         is_new && self.failures.len() <= LOGGED_ROWS_MAX
     }
 
+    /// Returns whether there may be unfilled rows that only another pass finds.
+    pub(super) fn needs_pass(&self) -> bool {
+        self.forgotten_failures > 0 || self.pause.is_some()
+    }
+
     /// Makes the report visible in the status and the metrics.
     pub(super) fn publish(&mut self) {
         let failure = |(key, reason): (&Key, &String)| RowFailure {
             key: truncate(&String::from_utf8_lossy(key)),
             error: reason.clone(),
         };
-        self.status.failures = self.failures.iter().take(LISTED_ROWS_MAX).map(failure).collect();
-        self.status.rows_failed = self.failures.len() as u64 + self.forgotten_failures;
+        let failures = self.pause.iter().map(|(key, reason)| (key, reason)).chain(&self.failures);
+        self.status.rows_failed = failures.clone().count() as u64 + self.forgotten_failures;
+        self.status.failures = failures.take(LISTED_ROWS_MAX).map(failure).collect();
         self.node.hosted.table_scans.publish(&self.status);
     }
 
@@ -166,6 +176,7 @@ impl Report {
         self.status.rows_remaining = 0;
         self.failures.clear();
         self.forgotten_failures = 0;
+        self.pause = None;
         self.publish();
     }
 

@@ -52,10 +52,10 @@ impl Pages {
         self.keys.chunks(self.rows).next()
     }
 
-    /// Moves past the first `keys` of the current page.
-    pub fn advance(&mut self, keys: usize) {
-        self.keys.drain(..keys);
+    /// Moves past the first `keys` of the current page, and returns them.
+    pub fn advance(&mut self, keys: usize) -> std::vec::Drain<'_, String> {
         self.rows = BULK_PAGE_ROWS_MAX.min(2 * self.rows);
+        self.keys.drain(..keys)
     }
 
     /// Shrinks the current page. Returns false if it has only one key.

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 use super::{JSON, stored, table_scans};
 use crate::backends::write;
 use crate::roles::{TOKENS, token};
-use crate::{api, empty_app, start, wait_until};
+use crate::{api, empty_app, start, unready_reason, wait_until};
 
 #[derive(Serialize, Deserialize)]
 struct User {
@@ -23,6 +23,9 @@ struct User {
 }
 
 const USERS: Table<User, u64> = Table::new("users/");
+const BALLAST: Table<String, u64> = Table::new("ballast/");
+const SMALL_STORE: [&str; 2] =
+    ["--storage-data-bytes-max=1MiB", "--storage-memory-bytes-max=64MiB"];
 
 fn is_unfilled(user: &User) -> bool {
     user.handle.is_none()
@@ -147,12 +150,55 @@ async fn a_full_store_is_not_offered_every_row_singly() -> Result<()> {
     fn new() -> App {
         empty_app().backfill("handles", USERS, is_unfilled, pad)
     }
-    let flags = ["--storage-data-bytes-max=1MiB", "--storage-memory-bytes-max=64MiB"];
-    let mut cluster = start(1, empty_app, &flags).await;
+    let mut cluster = start(1, empty_app, &SMALL_STORE).await;
     insert(&cluster.store(0), 0..2000, "a@good").await;
     cluster.upgrade(new).await.unwrap_err();
     let calls = CALLS.load(Ordering::Relaxed);
     assert!(calls <= 2 * 2000, "{calls} calls for 2000 rows");
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "slow: waits for the second pass"]
+async fn a_growing_backfill_leaves_a_tenth_free_and_continues_once_it_fits() -> Result<()> {
+    async fn pad(_tx: &Transaction, _id: u64, user: &mut User) -> Result<()> {
+        user.handle = Some("x".repeat(4000));
+        Ok(())
+    }
+    let mut cluster = start(1, empty_app, &SMALL_STORE).await;
+    // With the filled rows, this takes 94 % of the quota.
+    cluster.store(0).put(BALLAST.key(0), &"x".repeat(170_000)).await?;
+    insert(&cluster.store(0), 0..200, "a@good").await;
+    let new = || empty_app().backfill("handles", USERS, is_unfilled, pad);
+    let error = cluster.upgrade(new).await.unwrap_err().to_string();
+    assert!(error.contains("too little of storage.data_bytes_max"), "{error}");
+    assert!(!error.contains("correct them"), "{error}");
+    let reason = unready_reason(&cluster, 0).await;
+    assert!(reason.starts_with("a backfill has paused until the store has capacity"), "{reason}");
+    assert_eq!(table_scans(&cluster, 0).await[0]["rows_failed"], 1);
+
+    let store = cluster.store(0);
+    store.put(BALLAST.key(1), &"x".repeat(90_000)).await?;
+    store.transact(async |tx| tx.delete_range(BALLAST, ..).await).await?;
+    wait_until("it is ready", async || api(&cluster, 0).status("GET /readyz").await == 200).await;
+    assert!(store.list(USERS).await?.iter().all(|user| user.value.handle.is_some()));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backfill_that_adds_little_or_nothing_runs_on_a_nearly_full_store() -> Result<()> {
+    async fn shorten(tx: &Transaction, id: u64, user: &mut User) -> Result<()> {
+        user.email.truncate(39_900);
+        fill(tx, id, user).await
+    }
+    let shrinking: fn() -> App = || empty_app().backfill("handles", USERS, is_unfilled, shorten);
+    for new in [shrinking, app] {
+        let mut cluster = start(1, empty_app, &SMALL_STORE).await;
+        insert(&cluster.store(0), 0..20, &"x".repeat(40_000)).await;
+        cluster.store(0).put(BALLAST.key(0), &"x".repeat(230_000)).await?;
+        cluster.upgrade(new).await.unwrap();
+        assert!(has_column(&cluster, 19, "handle").await);
+    }
     Ok(())
 }
 
