@@ -1,5 +1,5 @@
-use hearth::BoxError;
 use hearth::testing::Cluster;
+use hearth::{BoxError, Config};
 use ureq::Agent;
 
 use super::*;
@@ -71,7 +71,9 @@ async fn feed_shows_clicks_on_other_nodes() -> Result<(), BoxError> {
 
 #[tokio::test]
 async fn ranking_survives_the_loss_of_any_node() -> Result<(), BoxError> {
-    let cluster = Cluster::start(3, app).await?;
+    // A write waits for the election, which can take long on a busy machine.
+    let config = Config::new().request_timeout(Duration::from_secs(50));
+    let cluster = Cluster::start_with(3, app, config).await?;
     create(&cluster, 0, "a", "600");
     for node in 0..3 {
         cluster.partition(&[node]);

@@ -1,11 +1,12 @@
 //! `App::backfill`. `hearthd`'s slow test `backfill` runs one on real processes, under faults.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth::testing::Cluster;
 use hearth::{App, Error, Index, Result, Store, Table, Transaction};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 use serde_json::json;
 
 use super::{JSON, stored, table_scans};
@@ -14,6 +15,7 @@ use crate::{api, empty_app, start, wait_until};
 
 #[derive(Serialize, Deserialize)]
 struct User {
+    #[serde(deserialize_with = "read_email")]
     email: String,
     handle: Option<String>,
     #[serde(skip)]
@@ -25,6 +27,17 @@ const BY_HANDLE: Index<User, u64, String> = USERS.unique(&["handle"]);
 /// The number of times that each user was converted.
 const FILLS: Table<i64, u64> = Table::new("fills/");
 const BLOCKED: Table<bool> = Table::new("blocked/");
+
+/// Until this is set, an address at `unreadable` cannot be decoded. Its row fails without a transaction.
+static IS_READABLE: AtomicBool = AtomicBool::new(false);
+
+fn read_email<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<String, D::Error> {
+    let email = String::deserialize(deserializer)?;
+    if email.ends_with("@unreadable") && !IS_READABLE.load(Ordering::Relaxed) {
+        return Err(de::Error::custom("the address is unreadable"));
+    }
+    Ok(email)
+}
 
 /// Some addresses select a mistake.
 async fn fill(tx: &Transaction, id: u64, user: &mut User) -> Result<()> {
@@ -162,8 +175,12 @@ async fn failed_rows_are_retried_even_if_there_are_too_many_to_remember() -> Res
     let cluster = start(1, app, &[]).await;
     let store = cluster.store(0);
     store.put(BLOCKED.key("blocked"), &true).await?;
-    insert(&store, 0..1100, "blocked").await;
+    // Both the remembered rows and the others have both kinds of failure.
+    for (ids, domain) in [(0..5, "blocked"), (5..1095, "unreadable"), (1095..1100, "blocked")] {
+        insert(&store, ids, domain).await;
+    }
     wait_for_failed_rows(&cluster, 1100).await;
+    IS_READABLE.store(true, Ordering::Relaxed);
     store.delete(BLOCKED.key("blocked")).await?;
     wait_for_handles(&store, 1100).await;
     wait_for_failed_rows(&cluster, 0).await;

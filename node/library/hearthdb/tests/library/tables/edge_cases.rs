@@ -279,8 +279,11 @@ async fn failed_rows_that_were_not_remembered_count_during_the_next_pass() -> Re
     }
     let new = || empty_app().backfill("handles", USERS, is_unfilled, fill_unless_stuck);
     let mut cluster = start(1, empty_app, &[]).await;
-    insert(&cluster.store(0), 0..1100, "a@bad").await;
+    // These are remembered. They cannot be decoded, so they fail without a transaction for each.
+    put_rows(&cluster.store(0), 0..1000, &json!({"email": 7})).await?;
+    insert(&cluster.store(0), 1000..1010, "a@bad").await;
     cluster.upgrade(new).await.unwrap_err();
+    api(&cluster, 0).wait_metric("hearth_backfill_failed_rows", |rows| rows == 1010).await;
     IS_STUCK.store(true, Ordering::Relaxed);
     put_rows(&cluster.store(0), 0..1000, &json!({"email": "a@good", "handle": "a"})).await?;
 
