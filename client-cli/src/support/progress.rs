@@ -14,10 +14,12 @@ const LINE_INTERVAL: Duration = Duration::from_secs(5);
 const SPINNER_DELAY: Duration = Duration::from_secs(1);
 const TICK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns a bar with an indicatif `template`. `total` is its length, if that is known.
+/// Returns a bar with an indicatif `template`. `total` is its length, if that is known. A total of 0,
+/// such as the size of a pipe, counts as unknown, because indicatif would draw a full bar.
 pub(crate) fn custom_bar(total: Option<u64>, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template);
-    let bar = total.map_or_else(ProgressBar::no_length, ProgressBar::new);
+    let bar =
+        total.filter(|total| *total > 0).map_or_else(ProgressBar::no_length, ProgressBar::new);
     bar.with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
 }
 
@@ -26,9 +28,9 @@ pub(crate) fn progress_bar(total: u64, unit: &'static str) -> ProgressBar {
     custom_bar(Some(total), "{bar:30} {pos} of {len} {msg}, {eta} left").with_message(unit)
 }
 
-/// Returns a counter of `unit`, for work whose total is unknown.
+/// Returns a counter of `unit`, for work whose total is unknown. The number is last, so the plural fits 1 too.
 pub(crate) fn counter(unit: &'static str) -> ProgressBar {
-    custom_bar(None, "{spinner} {pos} {msg}").with_message(unit)
+    custom_bar(None, "{spinner} {msg}: {pos}").with_message(unit)
 }
 
 /// Returns a [`counter`] for a command that prints its results as it goes. On a terminal, those show the
@@ -82,5 +84,14 @@ impl Progress {
     /// Prints a note above the bar.
     pub(crate) fn note(&self, text: &str, output: &mut Output<'_>) {
         self.bar.suspend(|| output.note(text));
+    }
+}
+
+#[test]
+fn a_bar_without_a_total_begins_empty() {
+    for total in [0, 5] {
+        let mut fraction = 1.0;
+        progress_bar(total, "rows").update(|state| fraction = state.fraction());
+        assert!(fraction < f32::EPSILON, "{total}");
     }
 }

@@ -15,7 +15,7 @@ use crate::data::csv::{AGES_HEADER, age_row};
 use crate::data::export_format::{Begin, End, Entry, Line};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
-use crate::support::progress::{counter, output_counter};
+use crate::support::progress::{output_counter, spinner};
 use crate::support::text::format_count;
 
 /// The keys that only a prefix at or below these selects. Their import would repeat jobs, and undo
@@ -78,9 +78,9 @@ async fn export_keys(
         let mut others = EXPLICIT_PREFIXES.iter().filter(|other| !prefix.starts_with(**other));
         others.any(|other| key.starts_with(other.as_bytes()))
     };
-    let progress = output_counter("items read", output);
+    let progress = output_counter("keys read", output);
     let header = read_items(file, |item| {
-        progress.inc(1);
+        progress.inc(u64::from(matches!(item, Item::Key { .. })));
         match item {
             Item::Header { revision, clock_offset_ms } => {
                 offset_ms = clock_offset_ms;
@@ -148,9 +148,8 @@ async fn export_ages(
     output: &mut Output<'_>,
 ) -> Result<(Header, String), Failure> {
     let mut list = Vec::new();
-    let progress = counter("items read");
+    let progress = spinner("reading the backup");
     let header = read_items(file, |item| {
-        progress.inc(1);
         if let Item::Ages { name, ages } = item
             && name == wanted
         {

@@ -146,7 +146,7 @@ impl Save {
         };
         let mut verifier = BackupVerifier::default();
         let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
-        let progress = custom_bar(Some(0), style);
+        let progress = custom_bar(None, style);
         loop {
             let chunk = download.next_chunk().await;
             let chunk = chunk.map_err(|reason| {
@@ -159,7 +159,7 @@ impl Save {
             let Some(chunk) = chunk else { break };
             verifier.update(&chunk);
             write(&chunk).await?;
-            if progress.length() == Some(0)
+            if progress.length().is_none()
                 && let Some(header) = verifier.header()
             {
                 progress.set_length(header.data_bytes.max(1));

@@ -17,6 +17,7 @@ use crate::support::failure::Failure;
 use crate::support::next_command::next_command;
 use crate::support::output::Output;
 use crate::support::paged_delete::{Deletion, delete_in_pages};
+use crate::support::progress::with_spinner;
 
 /// Deletes a key, or atomically deletes all keys with a prefix.
 #[derive(Debug, clap::Args)]
@@ -112,7 +113,7 @@ impl Delete {
         let Deletion { keys, first_revision, last_revision: revision } = if self.paged {
             delete_in_pages(client, prefix, output).await?
         } else {
-            self.delete_atomically(prefix, client).await?
+            with_spinner("deleting", self.delete_atomically(prefix, client)).await?
         };
         output.json_or_line(
             &DeletePrefixOutput { prefix, deleted: keys, revision },
@@ -151,7 +152,7 @@ async fn require_undoable(
     output: &mut Output<'_>,
 ) -> Result<bool, Failure> {
     let keys = ListOptions { prefix: prefix.to_owned(), ..ListOptions::default() };
-    match client.kv_range_history(&keys).await {
+    match with_spinner("checking the history", client.kv_range_history(&keys)).await {
         Ok(history) if history.is_delete_undoable || history.keys == 0 => Ok(true),
         Ok(history) => Err(Failure::Usage(format!(
             "nothing was deleted: the history cannot keep the {} under {prefix:?}, so the delete \
