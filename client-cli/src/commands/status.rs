@@ -14,11 +14,15 @@ use super::health::{ensure_same_cluster, unreachable_cause};
 use crate::support::failure::Failure;
 use crate::support::next_command::next_command;
 use crate::support::output::{Format, Output, RED, YELLOW};
-use crate::support::text::{format_size, format_time_ms};
+use crate::support::text::{format_size, format_time_ms, shorten};
 use crate::support::warning::Warning;
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum width of the name of a search, which lists all its fields and columns.
+const NAME_CHARS_MAX: usize = 36;
+/// The same for a backfill. It shortens only those that store defaults, which are named after their index.
+const BACKFILL_CHARS_MAX: usize = 64;
 
 /// Shows the cluster status as seen by the responding node.
 ///
@@ -222,7 +226,7 @@ fn print_search_indexes(
     }
     let row = |index: &SearchIndexStatus| {
         [
-            index.name.clone(),
+            shorten(&index.name, NAME_CHARS_MAX),
             index.node.clone(),
             index.state.to_string(),
             format_number(index.lag_revisions),
@@ -258,7 +262,7 @@ fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(),
             state => state.to_string(),
         };
         [
-            scan.backfill.clone().unwrap_or_else(|| "(row check)".to_owned()),
+            shorten(scan.backfill.as_deref().unwrap_or("(row check)"), BACKFILL_CHARS_MAX),
             scan.table.clone(),
             scan.node.clone(),
             state,

@@ -8,6 +8,14 @@ pub(crate) fn format_count(count: u64, noun: &str) -> String {
     format!("{count} {noun}{suffix}")
 }
 
+/// Ends `text` with an ellipsis if it has over `chars_max` characters.
+pub(crate) fn shorten(text: &str, chars_max: usize) -> String {
+    if text.chars().count() <= chars_max {
+        return text.to_owned();
+    }
+    text.chars().take(chars_max - 1).chain(['…']).collect()
+}
+
 /// Formats a byte count in the largest binary unit that fits: `0 B`, `1.5 KiB`, `40.1 GiB`.
 pub(crate) fn format_size(bytes: u64) -> String {
     bytesize::ByteSize(bytes).display().iec().to_string()
@@ -40,7 +48,12 @@ pub fn format_time_ms(time_ms: u64) -> Option<String> {
 mod tests {
     use std::time::Duration;
 
-    use super::{format_size, format_ttl};
+    use super::{format_size, format_ttl, shorten};
+
+    #[test]
+    fn shortens_by_characters() {
+        assert_eq!(["äöü", "äöüß"].map(|text| shorten(text, 3)), ["äöü", "äö…"]);
+    }
 
     #[test]
     fn formats_ttl_in_suitable_unit() {

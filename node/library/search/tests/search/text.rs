@@ -95,3 +95,12 @@ async fn a_pasted_text_finds_its_row() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_text_without_a_word_finds_no_row() -> Result<()> {
+    let cluster = start_with_titles(&["🎉", "?!", "Party 🎉"]).await;
+    for (text, hits) in [("🎉", 0), ("?!", 0), ("Party 🎉", 1)] {
+        assert_eq!(PLAIN.find(&cluster.store(0), text).await?.len(), hits, "{text}");
+    }
+    Ok(())
+}
