@@ -10,6 +10,7 @@ use serde::de::DeserializeOwned;
 
 use crate::column::{Column, NULL, part_type};
 use crate::definition::{Definition, NAME_POSITION};
+use crate::run::misuse;
 
 /// The terms from one up to, but excluding, another.
 pub(crate) type TermRange = Range<Vec<u8>>;
@@ -108,7 +109,7 @@ pub(crate) struct TypedColumn {
 impl TypedColumn {
     pub(crate) fn find<T: DeserializeOwned>(definition: &Definition, name: &str) -> Result<Self> {
         let (position, column) = find_column(definition, name)?;
-        let shape = column.shape::<T>().map_err(|it| Error::new(Code::Internal, it).misuse())?;
+        let shape = column.shape::<T>().map_err(misuse)?;
         Ok(Self { position, column, shape })
     }
 

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::backend::{Attempt, Commit, Page, PageRequest, Progress};
 use crate::read::page_limit;
-use crate::transaction::index_scan::to_row;
+use crate::transaction::positions::to_row;
 use crate::{Code, Entry, Error, List, Name, Result, Store};
 
 /// Maximum time for which the snapshot of an index waits for its reader. It keeps overwritten rows in memory.

@@ -12,7 +12,7 @@ use crate::bulk::job::{CallProgress, Fingerprint, JobCall, JobContext, Position,
 use crate::bulk::pages::{DELETE_STEP_ROWS, PageCursor, Pages, STEP_ROWS};
 use crate::packed_keys::PackedKeys;
 use crate::queue::layout::JobRow;
-use crate::transaction::index_scan::index_position;
+use crate::transaction::positions::index_position;
 use crate::transaction::run::RETRY_TIME_MAX;
 use crate::{Code, Error, Outcome, Result, Store, Transaction};
 

@@ -4,8 +4,8 @@ use crate::Result;
 use crate::backend::{KeyRange, PageRequest, Projection};
 use crate::read::first_page;
 use crate::transaction::Transaction;
-use crate::transaction::index_scan::index_position;
 use crate::transaction::overlay::{Overlay, members};
+use crate::transaction::positions::index_position;
 
 impl Transaction {
     pub(crate) async fn count_range(&self, range: KeyRange) -> Result<u64> {

@@ -8,11 +8,11 @@
 mod change;
 mod count;
 pub(crate) mod enqueue;
-pub(crate) mod index_scan;
 mod job_request;
 pub(crate) mod live;
 mod once;
 mod overlay;
+pub(crate) mod positions;
 pub(crate) mod puts;
 mod range_set;
 pub(crate) mod run;

@@ -16,8 +16,8 @@ use crate::packed_keys::PackedKeys;
 use crate::read::page_limit;
 use crate::transaction::Transaction;
 use crate::transaction::change::Change;
-use crate::transaction::index_scan::to_row;
 use crate::transaction::overlay::{Overlay, members};
+use crate::transaction::positions::to_row;
 use crate::{Entry, List, Name, Result};
 
 /// The size of a stream's first page. Each is twice as large, so a stream that stops early has few conflicts.

@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 use serde::{Deserialize, Serialize};
 
 use super::Transaction;
-use super::index_scan::{PARSED_ROWS, index_position};
+use super::positions::{PARSED_ROWS, index_position};
 use crate::backend::{
     self, Attempt, Catalog, Commit, CommitOutcome, Page, PageRequest, Projection, UnnamedEntry,
 };
