@@ -62,7 +62,8 @@ impl Client {
     ///
     /// An index can be read only at the current revision. Its query therefore restarts the closure
     /// if an earlier read has changed, even if the closure writes nothing. After 1,000 reads of
-    /// pages and missing keys, any write to the index's table restarts it instead.
+    /// pages and missing keys, any write to the index's table restarts it instead. While others
+    /// write that table, each query sends the earlier reads again, so prefer one range to many queries.
     pub fn store(&self) -> Store {
         Store::new(Arc::new(RemoteStore(self.clone())))
     }
