@@ -19,10 +19,8 @@ use crate::support::warning::Warning;
 
 /// How long to wait for the cluster IDs of the other endpoints.
 const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum width of the name of a search, which lists all its fields and columns.
+/// Maximum width of a name in a table. That of a search, and of its backfill, lists all fields and columns.
 const NAME_CHARS_MAX: usize = 36;
-/// The same for a backfill. It shortens only those that store defaults, which are named after their index.
-const BACKFILL_CHARS_MAX: usize = 64;
 
 /// Shows the cluster status as seen by the responding node.
 ///
@@ -262,7 +260,7 @@ fn print_table_scans(scans: &[TableScan], output: &mut Output<'_>) -> Result<(),
             state => state.to_string(),
         };
         [
-            shorten(scan.backfill.as_deref().unwrap_or("(row check)"), BACKFILL_CHARS_MAX),
+            shorten(scan.backfill.as_deref().unwrap_or("(row check)"), NAME_CHARS_MAX),
             scan.table.clone(),
             scan.node.clone(),
             state,
