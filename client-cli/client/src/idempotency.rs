@@ -58,6 +58,9 @@ pub struct WriteResult<T> {
     /// Whether this is the cached response to an earlier request with the same idempotency key.
     #[serde(skip)]
     pub replayed: bool,
+    /// Whether this was a large transaction, and the cluster also serves other requests.
+    #[serde(skip)]
+    pub is_cluster_busy: bool,
 }
 
 impl<T> std::ops::Deref for WriteResult<T> {

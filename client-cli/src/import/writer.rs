@@ -17,6 +17,9 @@ use crate::support::import::{quote, write_failure};
 use crate::support::output::Output;
 use crate::support::progress::Progress;
 
+/// The rows in a page beside other requests, which wait while it is applied. It must still be a bulk request.
+const BUSY_PAGE_ROWS: usize = 250;
+
 /// The policy for a key that already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Existing {
@@ -73,7 +76,9 @@ pub(crate) async fn write_keys(
         // The key is also in a condition.
         page_bytes += 2 * key.key.len() + key.value.len();
         page.push(key);
-        if page.len() == BULK_PAGE_ROWS_MAX || page_bytes >= BULK_PAGE_BYTES_MAX {
+        let rows_max =
+            if writer.bulk.is_cluster_busy() { BUSY_PAGE_ROWS } else { BULK_PAGE_ROWS_MAX };
+        if page.len() == rows_max || page_bytes >= BULK_PAGE_BYTES_MAX {
             writer.write_page(&mut page).await?;
             page_bytes = 0;
         }

@@ -6,7 +6,7 @@
 
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error, Problem};
-use hearth_client::idempotency::IdempotencyKey;
+use hearth_client::idempotency::{IdempotencyKey, WriteResult};
 use hearth_client::txn::{Txn, TxnResponse};
 use hearthdb_store::backend::SequencedKey;
 
@@ -30,11 +30,17 @@ pub(crate) struct BulkWriter<'a> {
     client: &'a Client,
     units: usize,
     units_max: usize,
+    is_cluster_busy: bool,
 }
 
 impl<'a> BulkWriter<'a> {
     pub(crate) fn new(client: &'a Client, units_max: usize) -> Self {
-        Self { client, units: units_max, units_max }
+        Self { client, units: units_max, units_max, is_cluster_busy: false }
+    }
+
+    /// Returns whether other requests may have waited for the last transaction.
+    pub(crate) fn is_cluster_busy(&self) -> bool {
+        self.is_cluster_busy
     }
 
     /// Returns the maximum number of units in the next transaction, which is at least one.
@@ -53,7 +59,9 @@ impl<'a> BulkWriter<'a> {
             codes.into_iter().any(|code| problem.has_code(code))
                 || problem.index.is_some() && !problem.retryable
         };
-        let outcome = match send(self.client, txn).await {
+        let response = send(self.client, txn).await;
+        self.is_cluster_busy = response.as_ref().is_ok_and(|response| response.is_cluster_busy);
+        let outcome = match response {
             Ok(response) if response.succeeded => Ok(response.revision),
             Ok(_) => Err(Refusal::Condition),
             Err(Failure::Client(Error::Api(problem))) if is_about_row(&problem) => {
@@ -68,10 +76,10 @@ impl<'a> BulkWriter<'a> {
 }
 
 /// Applies `txn` at most once, and retries it on other nodes if necessary.
-pub(crate) async fn send(client: &Client, txn: &Txn) -> Result<TxnResponse, Failure> {
+pub(crate) async fn send(client: &Client, txn: &Txn) -> Result<WriteResult<TxnResponse>, Failure> {
     let key = SequencedKey::acquire();
     let response = client.txn(txn, Some(&to_idempotency_key(&key)?)).await;
-    Ok(response.map_err(without_idempotency_key)?.body)
+    response.map_err(without_idempotency_key)
 }
 
 /// `key` must be kept for as long as its write is retried.

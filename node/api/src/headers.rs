@@ -22,6 +22,8 @@ pub const HEARTH_SESSION: HeaderName = HeaderName::from_static("hearth-session")
 /// Marks the cached response to an earlier request with the same idempotency key.
 pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
     HeaderName::from_static("hearth-idempotent-replay");
+/// Marks the response to a large transaction if the cluster also serves other requests.
+pub const HEARTH_BUSY: HeaderName = HeaderName::from_static("hearth-busy");
 /// Number of writes to a key since it was created, starting at 1.
 pub const HEARTH_VERSION: HeaderName = HeaderName::from_static("hearth-version");
 /// On 410 `compacted`: the oldest revision that can be read, or after which a watch can resume.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_api::headers::{
-    HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
+    HEARTH_BUSY, HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
 };
 use http_body_util::Full;
 use hyper::header::{
@@ -270,6 +270,7 @@ impl Client {
         Ok(WriteResult {
             body: response.json()?,
             replayed: response.header(&HEARTH_IDEMPOTENT_REPLAY) == "true",
+            is_cluster_busy: response.header(&HEARTH_BUSY) == "true",
         })
     }
 

@@ -8,7 +8,9 @@ pub(crate) mod request;
 
 use axum::Extension;
 use axum::body::Body;
+use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
+use hearthdb_api::headers::HEARTH_BUSY;
 use hearthdb_api::txn::{KeyValue, TxnOpResult, TxnResponse};
 use hearthdb_model::level::LEVEL_OLDEST;
 use hearthdb_model::limits::TRANSACTION_BYTES_MAX;
@@ -57,7 +59,9 @@ errors!(ApplyErrors: InvalidParameter, InvalidHeader, InvalidBody, NotAnInteger,
     params(ValueEncoding, WriteHeaders),
     request_body(content = TxnRequest, description = "At most 8 MiB"),
     responses(
-        (status = 200, description = "The transaction was applied", body = TxnResponse),
+        (status = 200, description = "The transaction was applied", body = TxnResponse,
+            headers(("hearth-busy" = String, description = "Present if the transaction is large \
+                and the cluster also serves other requests, which wait while it is applied"))),
         ApplyErrors
     ),
 ))]
@@ -107,7 +111,7 @@ pub(crate) async fn apply(
     }
     caller.grow(&mut reservation, response_bytes + txn.conditions.len() * CONDITION_BYTES).await?;
     let (has_gets, op) = (!gets.is_empty(), Op::Txn(txn));
-    let (written, headers) = loop {
+    let (written, mut headers) = loop {
         let read_bytes = options.context.read_bytes_max;
         let mut read_reservation = None;
         if has_gets && read_bytes > CACHED_READ_BYTES_MAX {
@@ -140,6 +144,9 @@ pub(crate) async fn apply(
                 .zip(reply.results)
                 .map(|(key, result)| op_result(key, result, encoding))
                 .collect::<Result<_, _>>()?;
+            if caller.is_bulk() && !store.is_idle() {
+                headers.insert(HEARTH_BUSY, HeaderValue::from_static("true"));
+            }
             let (succeeded, revision) = (reply.succeeded, written.revision);
             let response = TxnResponse { succeeded, revision, results };
             Ok((headers, skipped, reservation.into_response(&response)?).into_response())
