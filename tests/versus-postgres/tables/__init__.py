@@ -29,6 +29,7 @@ class Operation(NamedTuple):
 # Each is a method of `HearthTable` and, if it has a counterpart, of `PostgresTable`. They run in this
 # order, in which most leave the table as the next one needs it.
 OPERATIONS = {
+    "nothing": Operation("Node", "No other work"),
     "import-json": Operation("CLI", "`table import` of JSON lines", is_core=True),
     "export": Operation("CLI", "`table export`", is_core=True),
     "sql": Operation("CLI", "`sql` with `GROUP BY`", is_core=True),
@@ -71,7 +72,7 @@ Results = dict[str, Figures]
 
 
 def tables(bed: Testbed, options: Namespace) -> list[Service]:
-    names = options.operations or list(OPERATIONS)
+    names = options.operations or [name for name in OPERATIONS if name != "nothing"]
     postgres = None
     if not options.no_postgres:
         postgres = Postgres(bed, options.postgres or find_postgres(), 0 if options.no_standbys else 2)
@@ -92,7 +93,7 @@ def tables(bed: Testbed, options: Namespace) -> list[Service]:
 
 
 def beside(bed: Testbed, options: Namespace) -> list[Service]:
-    names = options.operations or CORE
+    names = options.operations or ["nothing", *CORE]
     builds = {"Hearth": bed.programs} | ({"baseline": options.baseline} if options.baseline else {})
     for shape in options.shapes:
         for rows in options.rows or [30_000]:

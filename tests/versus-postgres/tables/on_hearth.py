@@ -21,6 +21,8 @@ from tables.meters import Figures, Meter, settle
 
 PROGRAM = "tables-on-hearth"
 POLL_SECONDS = 0.02
+# The time for which requests are measured without other work.
+CONTROL_SECONDS = 2.5
 TIMEOUT_SECONDS = 3600
 
 
@@ -189,6 +191,10 @@ class HearthTable:
         poll("the follower", lambda: call(self.service.addresses[-1], "/empty") == "")
 
     # The operations, as in `OPERATIONS`.
+
+    def nothing(self) -> None:
+        with self.measured():
+            time.sleep(CONTROL_SECONDS)
 
     def import_json(self) -> None:
         self.measure_import(self.data.json)
