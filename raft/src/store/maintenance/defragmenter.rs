@@ -4,6 +4,8 @@
 //! gaps, [evacuates](hearthdb_state::state::defragmentation) the emptiest blocks. One is due once the
 //! known gaps and the memory freed since the last census amount to a step, so writes pay for all work.
 //! Gaps that an evacuation has failed to close belong to other allocations, and no longer count.
+//! A round waits for as long as the state keeps shrinking within its quota, because a bulk delete would
+//! soon remove what it moves.
 //!
 //! **Shortage.** A node is *short* if its state may take more than the quota and its allowance, and the
 //! process has begun to use the *reserve* below its memory limit. Neither suffices: the application's
@@ -173,6 +175,7 @@ impl Defragmenter {
             DropGuard::new(self.state.memory_pressure(), |it| it.set_writes_paused(false));
         let mut applied = self.state.subscribe();
         let mut round: Option<BoxFuture<'_, io::Result<()>>> = None;
+        let mut used_bytes = 0;
         loop {
             if let Some(result) = round.as_mut().and_then(FutureExt::now_or_never) {
                 round = None;
@@ -182,7 +185,11 @@ impl Defragmenter {
                 }
             }
             let is_due = self.check();
-            if is_due && round.is_none() && !self.state.held_views().is_any_held() {
+            let usage = self.usage();
+            let may_wait = usage.used_bytes < std::mem::replace(&mut used_bytes, usage.used_bytes)
+                && usage.used_bytes + self.gaps.lock().returnable_bytes(usage)
+                    <= self.memory_bytes_max;
+            if is_due && !may_wait && round.is_none() && !self.state.held_views().is_any_held() {
                 let this = Arc::clone(&self);
                 let work = move || {
                     this.run_round();
