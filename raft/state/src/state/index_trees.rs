@@ -6,21 +6,28 @@
 //! trees are never written to disk.
 //!
 //! **Invariant.** The tree of an ID holds exactly the current records that have a term with that
-//! ID, whether the index is ready, being built or being dropped.
+//! ID, whether the index is ready, being built or being dropped. Only within a
+//! [batch](State::batch_index_edits) does it lag behind.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use imbl::OrdMap;
 
 use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
-use crate::state::key_index::lookahead::Lookahead;
+use crate::state::indexes::Index;
+use crate::state::key_index::batch::Edit;
 use crate::state::key_index::{KeyIndex, KeyIter, Order};
 use crate::state::record::Record;
 use crate::state::terms::{IndexId, Terms};
+
+/// Fewer rows gain nothing from a batch.
+const BATCH_ROWS_MIN: usize = if cfg!(test) { 2 } else { 16 };
+/// A batch keeps the old record of each row, and the positions of one index.
+pub(super) const BATCH_ROWS_MAX: usize = if cfg!(test) { 50 } else { 1024 };
 
 /// The trees. Cheap to clone.
 #[derive(Debug, Clone, PartialEq)]
@@ -29,11 +36,20 @@ pub struct IndexTrees {
     by_id: OrdMap<IndexId, KeyIndex>,
     /// The records that have a TTL or a session.
     expiries: KeyIndex,
+    batch: Option<Box<Batch>>,
+}
+
+/// The edits that the indexes have yet to receive.
+#[derive(Debug, Clone, Default, PartialEq)]
+struct Batch {
+    edits: BTreeMap<IndexId, Vec<Edit>>,
+    /// The indexes that receive theirs at once.
+    exempt: Vec<IndexId>,
 }
 
 impl Default for IndexTrees {
     fn default() -> Self {
-        Self { by_id: OrdMap::new(), expiries: KeyIndex::empty(Order::Expiry) }
+        Self { by_id: OrdMap::new(), expiries: KeyIndex::empty(Order::Expiry), batch: None }
     }
 }
 
@@ -66,14 +82,15 @@ impl IndexTrees {
         Self {
             by_id: tables.into_iter().map(build).collect(),
             expiries: build_tree(keys.iter(), Order::Expiry, Record::expiry),
+            batch: None,
         }
     }
 
     /// Adds the entries of `record`, replacing those of `old` at the same positions.
     pub(super) fn insert(&mut self, record: &Record, old: Option<&Record>) {
         for (id, term) in record.terms() {
-            let tree = self.by_id.entry(id).or_insert_with(|| KeyIndex::empty(Order::Term(id)));
-            tree.upsert(&[term, record.key()].concat(), old, |_| record.clone());
+            let known = old.filter(|old| old.term(id) == Some(term)).cloned();
+            self.edit(id, term, Edit::Set { record: record.clone(), known });
         }
         if record.expiry().is_some() {
             self.expiries.upsert(&Order::Expiry.position(record), old, |_| record.clone());
@@ -83,18 +100,37 @@ impl IndexTrees {
     /// Removes the entries of `old`, except those that `new` is going to replace.
     pub(super) fn remove(&mut self, old: &Record, new: Option<&Record>) {
         for (id, term) in old.terms() {
-            if new.and_then(|new| new.term(id)) != Some(term)
-                && let Some(tree) = self.by_id.get_mut(&id)
-            {
-                tree.remove(&[term, old.key()].concat(), Some(old));
-                if tree.is_empty() {
-                    self.by_id.remove(&id);
-                }
+            if new.and_then(|new| new.term(id)) != Some(term) {
+                self.edit(id, term, Edit::Remove(old.clone()));
             }
         }
         if old.expiry().is_some_and(|expiry| new.and_then(Record::expiry) != Some(expiry)) {
             self.expiries.remove(&Order::Expiry.position(old), Some(old));
         }
+    }
+
+    fn edit(&mut self, id: IndexId, term: &[u8], edit: Edit) {
+        match &mut self.batch {
+            Some(batch) if !batch.exempt.contains(&id) => {
+                batch.edits.entry(id).or_default().push(edit);
+            }
+            _ => self.change(id, |tree| {
+                tree.edit(&[term, edit.record().key()].concat(), &edit);
+            }),
+        }
+    }
+
+    fn change(&mut self, id: IndexId, change: impl FnOnce(&mut KeyIndex)) {
+        let tree = self.by_id.entry(id).or_insert_with(|| KeyIndex::empty(Order::Term(id)));
+        change(tree);
+        if tree.is_empty() {
+            self.by_id.remove(&id);
+        }
+    }
+
+    /// Returns whether the edits of an index are postponed until the end of a batch.
+    pub(super) fn is_batched(&self, id: IndexId) -> bool {
+        self.batch.as_ref().is_some_and(|batch| !batch.exempt.contains(&id))
     }
 
     /// Returns the records that have a TTL or a session, by [`Record::expiry`] and then by key.
@@ -147,21 +183,58 @@ impl State {
     /// and it returns the keys of rows.
     pub fn index_tree(&self, id: IndexId) -> &KeyIndex {
         static EMPTY: LazyLock<KeyIndex> = LazyLock::new(KeyIndex::default);
+        debug_assert!(!self.index_trees.is_batched(id), "the tree may lag behind");
         self.index_trees.by_id.get(&id).unwrap_or(&EMPTY)
     }
 
-    /// Adds the index entries of `record`, which is about to be replaced or removed, to `lookahead`.
-    pub(super) fn expect_entries<'a>(&'a self, lookahead: &mut Lookahead<'a>, record: &Record) {
-        for (id, term) in record.terms() {
-            lookahead.revisit(self.index_tree(id), term, record.key());
+    /// Runs `change`, which affects about this number of `rows`, and then [edits](KeyIndex::edit_all) each
+    /// index once. Meanwhile, only those that are `exempt` may be read.
+    ///
+    /// Returns the result of `change`, and whether the batch has added a duplicate to a unique index. A batch
+    /// within another one also applies the earlier edits of that.
+    pub(super) fn batch_index_edits<R>(
+        &mut self,
+        rows: usize,
+        exempt: Vec<IndexId>,
+        change: impl FnOnce(&mut Self) -> R,
+    ) -> (R, bool) {
+        static OFF: LazyLock<bool> = LazyLock::new(|| std::env::var("X_NOBATCH").is_ok());
+        if rows < BATCH_ROWS_MIN || self.indexes.iter().len() == 0 || *OFF {
+            return (change(self), false);
         }
+        let is_nested = self.index_trees.batch.is_some();
+        self.index_trees
+            .batch
+            .get_or_insert_with(|| Box::new(Batch { exempt, ..Batch::default() }));
+        let result = change(self);
+        let mut batch = self.index_trees.batch.take().unwrap_or_default();
+        let mut has_duplicate = false;
+        for (id, edits) in std::mem::take(&mut batch.edits) {
+            has_duplicate |= self.edit_index(id, &edits);
+        }
+        self.index_trees.batch = is_nested.then_some(batch);
+        (result, has_duplicate)
     }
 
-    /// Loads the index entries of `records`, which are about to be replaced or removed.
-    pub(super) fn load_entries(&self, records: &[Record]) {
-        let mut lookahead = Lookahead::default();
-        records.iter().for_each(|record| self.expect_entries(&mut lookahead, record));
-        lookahead.load();
+    /// Returns whether the index is unique, and one of its new entries is a duplicate.
+    fn edit_index(&mut self, id: IndexId, edits: &[Edit]) -> bool {
+        let unique = self.indexes.iter().find(|it| it.id == id && it.definition.is_unique());
+        // Equal terms are adjacent, so the neighbours of a new entry usually settle that it is none.
+        let mut suspects = Vec::new();
+        self.index_trees.change(id, |tree| {
+            tree.edit_all(Order::Term(id), edits, |record, neighbours| {
+                let is_equal = |other: &Record| other.term(id) == record.term(id);
+                if unique.is_some() && neighbours.is_none_or(|it| it.into_iter().any(is_equal)) {
+                    suspects.push(record.clone());
+                }
+            });
+        });
+        suspects.iter().any(|record| {
+            let find = |(index, term): (&Arc<Index>, &[u8])| {
+                self.find_duplicate_term(index, record.key(), term)
+            };
+            unique.zip(record.term(id)).and_then(find).is_some()
+        })
     }
 
     /// Replaces the terms of `key`, if it exists, without a revision or an event.

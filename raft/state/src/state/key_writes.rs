@@ -12,7 +12,7 @@ use crate::command::op::{Expiry, PREFIX_KEYS_MAX};
 use crate::command::reply::{Reply, SessionError};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
-use crate::state::key_index::lookahead::LOOKAHEAD_ROWS;
+use crate::state::index_trees::BATCH_ROWS_MAX;
 use crate::state::memory;
 use crate::state::record::{Metadata, Record};
 
@@ -144,11 +144,12 @@ impl State {
 
     pub(super) fn delete_all(&mut self, changes: &mut Changes, records: &[Record]) {
         self.change_many(records.len(), |state| {
-            for group in records.chunks(LOOKAHEAD_ROWS) {
-                state.load_entries(group);
-                for record in group {
-                    state.remove_known(changes, record.key(), Some(record), Removal::Deleted);
-                }
+            for batch in records.chunks(BATCH_ROWS_MAX) {
+                state.write_in_batch(changes, batch.len(), |state, changes| {
+                    for record in batch {
+                        state.remove_known(changes, record.key(), Some(record), Removal::Deleted);
+                    }
+                });
             }
         });
     }

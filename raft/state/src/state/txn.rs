@@ -13,7 +13,7 @@ use crate::command::query::{KeyValue, RangeQuery, RangeResult};
 use crate::command::reply::{Reply, SessionError, TxnError, TxnResult, TxnValue};
 use crate::state::contents::State;
 use crate::state::history::{Changes, Removal};
-use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
+use crate::state::index_trees::BATCH_ROWS_MAX;
 use crate::state::query::{Selection, entry_bytes};
 use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
@@ -53,46 +53,19 @@ impl State {
             return failed(changes, failure);
         }
         let mut results = Vec::with_capacity(path.ops.len());
-        for (number, &(index, op)) in path.ops.iter().enumerate() {
-            if number.is_multiple_of(LOOKAHEAD_ROWS)
-                && let Some(group) = path.ops[number..].first_chunk::<LOOKAHEAD_ROWS>()
-            {
-                self.load_written_entries(group.map(|(_, op)| op));
-            }
-            match self.apply_txn_op(changes, op, &mut budget) {
-                Ok(result) => results.push(result),
-                Err(failure) => {
-                    self.revert(changes);
-                    return failed(changes, (index, failure));
-                }
+        for batch in path.ops.chunks(BATCH_ROWS_MAX) {
+            let applied = self.write_in_batch(changes, batch.len(), |state, changes| {
+                batch.iter().try_for_each(|&(index, op)| {
+                    let result = state.apply_txn_op(changes, op, &mut budget);
+                    result.map(|result| results.push(result)).map_err(|failure| (index, failure))
+                })
+            });
+            if let Err(failure) = applied {
+                self.revert(changes);
+                return failed(changes, failure);
             }
         }
         Reply::Txn(Box::new(path.reply(txn, results)))
-    }
-
-    /// Loads the index entries of the rows that `ops` write, or the places of those of a new row.
-    fn load_written_entries(&self, ops: [&TxnOp; LOOKAHEAD_ROWS]) {
-        let mut lookahead = Lookahead::default();
-        for op in ops {
-            let (key, value) = match op {
-                TxnOp::Put { key, value, .. } | TxnOp::PutKeepingExpiry { key, value, .. } => {
-                    (key, Some(value))
-                }
-                TxnOp::Delete { key } => (key, None),
-                _ => continue,
-            };
-            let mut indexes = self.indexes.maintained(key).peekable();
-            if let Some(old) = indexes.peek().and_then(|_| self.get(key)) {
-                self.expect_entries(&mut lookahead, old);
-            } else if let Some(value) = value {
-                for index in indexes {
-                    if let Ok(Some(term)) = index.definition.term(value) {
-                        lookahead.search(self.index_tree(index.id), term.as_bytes(), key);
-                    }
-                }
-            }
-        }
-        lookahead.load();
     }
 
     /// Returns the reply to a read-only transaction. Blocks on disk and network I/O if `budget`

@@ -7,7 +7,6 @@ use crate::command::query::{Comparison, Operand, Operator};
 use crate::command::reply::{TxnReply, TxnResult};
 use crate::state::contents::State;
 use crate::state::history::Changes;
-use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
 use crate::state::record::Record;
 use crate::state::txn_budget::{Failure, TxnBudget};
 
@@ -62,15 +61,8 @@ impl State {
         budget: &mut TxnBudget,
     ) -> Result<(), Failure> {
         let mut succeeded = true;
-        for group in txn.conditions.chunks(LOOKAHEAD_ROWS) {
-            if succeeded && group.len() == LOOKAHEAD_ROWS {
-                let mut lookahead = Lookahead::default();
-                group.iter().for_each(|it| lookahead.search(&self.keys, &[], &it.key));
-                lookahead.load();
-            }
-            for condition in group {
-                succeeded = succeeded && self.condition_holds(changes, condition, budget)?;
-            }
+        for condition in &txn.conditions {
+            succeeded = succeeded && self.condition_holds(changes, condition, budget)?;
         }
         path.outcomes.push(succeeded);
         for (index, op) in (0..).zip(txn.branch(succeeded)) {

@@ -21,7 +21,6 @@ use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::indexes::writes::Conflict;
 use crate::state::indexes::{Index, Phase, StepSize, is_row};
-use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
 use crate::state::memory::indexed_bytes;
 use crate::state::record::{PinnedRecord, Record};
 use crate::state::terms::Terms;
@@ -190,32 +189,12 @@ impl State {
         if builds.is_empty() {
             return Reply::PreconditionFailed { current: None };
         }
-        let mut rows = backfill.rows.into_iter();
-        for number in 0_usize.. {
-            if number.is_multiple_of(LOOKAHEAD_ROWS) {
-                self.load_step_rows(&builds, rows.as_slice());
-            }
-            let Some((key, terms)) = rows.next() else { break };
-            let unchanged = self.get(&key).filter(|record| record.revision <= backfill.revision);
-            let Some(record) = unchanged else { continue };
-            let record = record.clone();
-            let added = builds.iter().filter_map(|build| {
-                Some((build.index.id, build.term(&terms)?.as_ref().ok()?.as_bytes()))
-            });
-            let is_kept = |(id, _): &(_, &[u8])| added.clone().all(|(other, _)| other != *id);
-            let all_terms: Terms = record.terms().filter(is_kept).chain(added.clone()).collect();
-            self.replace_terms(&record, &all_terms);
-            for build in &mut builds {
-                let conflict = match build.term(&terms) {
-                    Some(Ok(term)) => self.find_duplicate_term(&build.index, &key, term.as_bytes()),
-                    Some(Err(reason)) => Some(Conflict::InvalidValue(reason.clone())),
-                    None => None,
-                };
-                if let Some(conflict) = conflict {
-                    self.record_conflict(build, &key, conflict);
-                }
-            }
-        }
+        // A unique build looks for a duplicate after each row.
+        let unique = builds.iter().filter(|build| build.index.definition.is_unique());
+        let exempt = unique.map(|build| build.index.id).collect();
+        self.batch_index_edits(backfill.rows.len(), exempt, |state| {
+            state.add_terms(&mut builds, &backfill);
+        });
         for Build { index, since_revision, failure, .. } in builds {
             let next = |cursor| Phase::Building { since_revision, cursor };
             let phase = failure.unwrap_or_else(|| backfill.end.clone().map_or(Phase::Ready, next));
@@ -224,19 +203,28 @@ impl State {
         Reply::Written { created: false }
     }
 
-    /// Loads the index entries of the first `rows`, and the places of their new ones.
-    fn load_step_rows(&self, builds: &[Build], rows: &[(Key, Vec<Option<DerivedTerm>>)]) {
-        let mut lookahead = Lookahead::default();
-        for (key, terms) in rows.iter().take(LOOKAHEAD_ROWS) {
-            let Some(record) = self.get(key) else { continue };
-            self.expect_entries(&mut lookahead, record);
-            for build in builds {
-                if let Some(Ok(term)) = build.term(terms) {
-                    lookahead.search(self.index_tree(build.index.id), term.as_bytes(), key);
+    fn add_terms(&mut self, builds: &mut [Build], backfill: &SharedBackfill) {
+        for (key, terms) in &backfill.rows {
+            let unchanged = self.get(key).filter(|record| record.revision <= backfill.revision);
+            let Some(record) = unchanged else { continue };
+            let record = record.clone();
+            let added = builds.iter().filter_map(|build| {
+                Some((build.index.id, build.term(terms)?.as_ref().ok()?.as_bytes()))
+            });
+            let is_kept = |(id, _): &(_, &[u8])| added.clone().all(|(other, _)| other != *id);
+            let all_terms: Terms = record.terms().filter(is_kept).chain(added.clone()).collect();
+            self.replace_terms(&record, &all_terms);
+            for build in &mut *builds {
+                let conflict = match build.term(terms) {
+                    Some(Ok(term)) => self.find_duplicate_term(&build.index, key, term.as_bytes()),
+                    Some(Err(reason)) => Some(Conflict::InvalidValue(reason.clone())),
+                    None => None,
+                };
+                if let Some(conflict) = conflict {
+                    self.record_conflict(build, key, conflict);
                 }
             }
         }
-        lookahead.load();
     }
 
     fn current_builds(&self, backfill: &SharedBackfill) -> Vec<Build> {

@@ -33,7 +33,6 @@ use crate::command::reply::Reply;
 use crate::state::contents::State;
 use crate::state::history::Changes;
 pub use crate::state::indexes::catalog::Indexes;
-use crate::state::key_index::lookahead::LOOKAHEAD_ROWS;
 use crate::state::record::Record;
 use crate::state::terms::IndexId;
 
@@ -271,13 +270,12 @@ impl State {
                 break;
             }
             rows_max -= run.len();
-            for group in run.chunks(LOOKAHEAD_ROWS) {
-                self.load_entries(group);
-                for record in group {
+            self.batch_index_edits(run.len(), Vec::new(), |state| {
+                for record in &run {
                     let kept = record.terms().filter(|(id, _)| !dropping.contains(id));
-                    self.replace_terms(record, &kept.collect());
+                    state.replace_terms(record, &kept.collect());
                 }
-            }
+            });
         }
         self.remove_if_stripped(index);
     }

@@ -11,14 +11,25 @@ use crate::command::key::{Key, KeyRange};
 use crate::state::contents::State;
 use crate::state::history::Changes;
 use crate::state::indexes::{Index, Indexes, Phase, is_row};
-use crate::state::key_index::lookahead::{LOOKAHEAD_ROWS, Lookahead};
-use crate::state::terms::{IndexId, Terms};
+use crate::state::terms::Terms;
 
-/// The rows that a command has written and that may violate an index, each with the error of its last value, if any.
-pub(crate) type IndexedRows = BTreeMap<(IndexId, Key), (Arc<Index>, Option<TermError>)>;
+/// The rows that a command has written and that may violate an index.
+#[derive(Debug, Default)]
+pub(crate) struct IndexedRows {
+    /// Each write, with the error of its value, if any. The last one of a row counts.
+    writes: Vec<(Arc<Index>, Key, Option<TermError>)>,
+    /// Whether they must be checked. A batch has already checked the entries that it added to a ready index.
+    needs_check: bool,
+}
+
+impl IndexedRows {
+    pub(crate) fn clear(&mut self) {
+        *self = Self::default();
+    }
+}
 
 /// The way in which a row violates an index.
-pub(super) enum Conflict {
+pub(in crate::state) enum Conflict {
     /// The row with this key has the same term.
     Duplicate(Key),
     /// The value cannot be indexed, for this reason.
@@ -65,14 +76,30 @@ impl State {
         let terms = self.indexes.maintained(key).filter_map(|index| {
             let term = index.definition.term_within(value, limits);
             let error = term.as_ref().err().copied();
-            if index.definition.is_unique() || error.is_some() {
-                written.insert((index.id, key.clone()), (Arc::clone(index), error));
-            } else {
-                written.remove(&(index.id, key.clone()));
+            let is_unique = index.definition.is_unique();
+            written.needs_check |= error.is_some()
+                || is_unique
+                    && !(index.phase == Phase::Ready && self.index_trees.is_batched(index.id));
+            // A valid value also supersedes an earlier error.
+            if is_unique || written.needs_check {
+                written.writes.push((Arc::clone(index), key.clone(), error));
             }
             Some((index.id, term.ok()??))
         });
         terms.collect()
+    }
+
+    /// Runs `write`, which sets or removes about this number of `rows`, as one [batch](State::batch_index_edits).
+    pub(crate) fn write_in_batch<R>(
+        &mut self,
+        changes: &mut Changes,
+        rows: usize,
+        write: impl FnOnce(&mut Self, &mut Changes) -> R,
+    ) -> R {
+        let (result, has_duplicate) =
+            self.batch_index_edits(rows, Vec::new(), |state| write(state, changes));
+        changes.indexed_rows.needs_check |= has_duplicate;
+        result
     }
 
     /// Checks the rows that the current command has written, and fails the builds that they violate.
@@ -80,37 +107,29 @@ impl State {
     /// # Errors
     /// Fails if a row violates a ready index. The caller must then revert the command.
     pub(crate) fn check_indexes(&mut self, changes: &mut Changes) -> Result<(), IndexViolation> {
-        if changes.indexed_rows.is_empty() {
+        let IndexedRows { writes, needs_check } = std::mem::take(&mut changes.indexed_rows);
+        if !needs_check {
             return Ok(());
         }
+        let mut rows = BTreeMap::new();
+        for (index, key, error) in writes {
+            rows.insert((index.id, key), (index, error));
+        }
         let mut failures = BTreeMap::new();
-        let mut rows = std::mem::take(&mut changes.indexed_rows).into_iter();
-        while rows.len() > 0 {
-            let group = rows.by_ref().take(LOOKAHEAD_ROWS);
-            let group =
-                Vec::from_iter(group.map(|((id, key), row)| (id, self.get(&key), key, row)));
-            if group.len() == LOOKAHEAD_ROWS {
-                let mut lookahead = Lookahead::default();
-                for (id, record, ..) in &group {
-                    if let Some(term) = record.and_then(|record| record.term(*id)) {
-                        lookahead.search(self.index_tree(*id), term, &[]);
-                    }
+        for ((id, key), (index, error)) in rows {
+            let conflict = match error {
+                Some(error) => self.get(&key).map(|_| Conflict::InvalidValue(error.to_string())),
+                None if !index.definition.is_unique() => None,
+                None => {
+                    let term = self.get(&key).and_then(|record| record.term(id));
+                    term.and_then(|term| self.find_duplicate_term(&index, &key, term))
                 }
-                lookahead.load();
+            };
+            let Some(conflict) = conflict else { continue };
+            if index.phase == Phase::Ready {
+                return Err(conflict.into_violation(&index, key));
             }
-            for (id, record, key, (index, error)) in group {
-                let Some(record) = record else { continue };
-                let conflict = match (error, record.term(id)) {
-                    (Some(error), _) => Some(Conflict::InvalidValue(error.to_string())),
-                    (None, Some(term)) => self.find_duplicate_term(&index, &key, term),
-                    (None, None) => None,
-                };
-                let Some(conflict) = conflict else { continue };
-                if index.phase == Phase::Ready {
-                    return Err(conflict.into_violation(&index, key));
-                }
-                failures.entry(id).or_insert((index, key, conflict));
-            }
+            failures.entry(id).or_insert((index, key, conflict));
         }
         for (index, key, conflict) in failures.into_values() {
             let phase = conflict.into_failure(key, changes.revision());
@@ -120,10 +139,10 @@ impl State {
     }
 
     /// Looks for another row with the `term` of `key`, if `index` forbids that.
-    pub(super) fn find_duplicate_term(
+    pub(in crate::state) fn find_duplicate_term(
         &self,
         index: &Index,
-        key: &Key,
+        key: &[u8],
         term: &[u8],
     ) -> Option<Conflict> {
         if !index.definition.is_unique() || has_null(term) {
@@ -131,7 +150,7 @@ impl State {
         }
         // Equal terms are adjacent, so the first other row decides. An end would take a second search.
         let mut rows = self.index_tree(index.id).range(&KeyRange { start: term.into(), end: None });
-        let other = rows.find(|other| other.key() != &**key)?;
+        let other = rows.find(|other| other.key() != key)?;
         (other.term(index.id) == Some(term)).then(|| Conflict::Duplicate(other.key().into()))
     }
 }

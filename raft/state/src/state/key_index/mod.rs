@@ -15,7 +15,7 @@
 //! - The key of a branch's entry is above all keys of the previous child, and above none of its
 //!   own. That of the first entry is the branch's own key in its parent, and is never compared.
 
-pub(super) mod lookahead;
+pub(super) mod batch;
 
 use std::cmp::Ordering;
 use std::hint::black_box;
@@ -72,6 +72,16 @@ impl Order {
             Self::Term(id) => record.position(id).unwrap_or_default(),
             Self::Expiry => Key::concat(&expiry_bytes(record), record.key()),
         }
+    }
+
+    /// Like [`Order::position`], without an allocation of its own.
+    pub(super) fn append_position(self, bytes: &mut Vec<u8>, record: &Record) {
+        match self {
+            Self::Key => {}
+            Self::Term(id) => bytes.extend_from_slice(record.term(id).unwrap_or_default()),
+            Self::Expiry => bytes.extend_from_slice(&expiry_bytes(record)),
+        }
+        bytes.extend_from_slice(record.key());
     }
 
     /// Compares the position of `record` with `position`.
