@@ -18,9 +18,18 @@ pub(crate) fn push_row<'a>(
     line: &mut String,
     cells: impl IntoIterator<Item = impl Borrow<Cell<'a>>>,
 ) {
+    push_delimited(line, ',', cells);
+}
+
+/// Like [`push_row`], with any delimiter.
+pub(crate) fn push_delimited<'a>(
+    line: &mut String,
+    delimiter: char,
+    cells: impl IntoIterator<Item = impl Borrow<Cell<'a>>>,
+) {
     for (position, cell) in cells.into_iter().enumerate() {
         if position > 0 {
-            line.push(',');
+            line.push(delimiter);
         }
         let cell: &Cell<'a> = cell.borrow();
         let text = cell.to_text().unwrap_or_default();

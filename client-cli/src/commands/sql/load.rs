@@ -9,7 +9,7 @@ use hearthdb_model::terminal::escape_line;
 
 use super::column_use::ColumnUse;
 use super::duckdb::{identifier, literal};
-use super::types::{BIGINT, Encoder, SqlType, VARCHAR};
+use super::types::{BIGINT, DELIMITER, Encoder, SqlType, VARCHAR};
 use crate::data::csv;
 use crate::data::rows::{Cell, file_failure, make_unique};
 use crate::data::snapshot::{Snapshot, StoredKey};
@@ -18,7 +18,7 @@ use crate::support::failure::Failure;
 use crate::support::output::Output;
 
 /// Every cell is read as text.
-const CSV_OPTIONS: &str = "auto_detect = false, header = false, delim = ',', quote = '\"', \
+const CSV_OPTIONS: &str = "auto_detect = false, header = false, quote = '\"', \
     escape = '\"', new_line = '\\n', allow_quoted_nulls = false";
 /// Minimum size of DuckDB's buffers. Its threads share a file in parts of that size.
 const BUFFER_BYTES_MIN: usize = 1 << 20;
@@ -44,7 +44,8 @@ pub(super) struct Overrides {
 /// The columns of a file.
 pub(super) struct LoadedTable {
     columns: Vec<SqlColumn>,
-    has_multiline_text: bool,
+    /// Whether a text has the delimiter or a line break.
+    has_separator_in_text: bool,
     /// No row is longer.
     row_bytes_max: usize,
 }
@@ -58,31 +59,28 @@ struct SqlColumn {
     refusal: Option<String>,
 }
 
-/// A file that counts its line ends. Each write must consist of whole rows.
+/// A file that counts its delimiters and line breaks. Each write must consist of whole rows.
 struct CsvFile {
     file: BufWriter<File>,
-    lines: u64,
+    separators: u64,
     write_bytes_max: usize,
 }
 
 impl CsvFile {
     fn create(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: BufWriter::new(File::create(path)?), lines: 0, write_bytes_max: 0 })
+        Ok(Self { file: BufWriter::new(File::create(path)?), separators: 0, write_bytes_max: 0 })
     }
 
     fn add_row(&mut self, cells: &[Cell<'_>]) -> Result<(), Failure> {
         let mut line = String::new();
-        csv::push_row(&mut line, cells);
+        csv::push_delimited(&mut line, DELIMITER, cells);
         self.write_all(line.as_bytes()).map_err(file_failure)
     }
 
     fn finish(mut self, rows: u64, columns: Vec<SqlColumn>) -> Result<LoadedTable, Failure> {
         self.flush().map_err(file_failure)?;
-        Ok(LoadedTable {
-            columns,
-            has_multiline_text: self.lines > rows,
-            row_bytes_max: self.write_bytes_max,
-        })
+        let has_separator_in_text = self.separators > rows * columns.len() as u64;
+        Ok(LoadedTable { columns, has_separator_in_text, row_bytes_max: self.write_bytes_max })
     }
 }
 
@@ -90,7 +88,8 @@ impl Write for CsvFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.write_bytes_max = self.write_bytes_max.max(bytes.len());
         let written = self.file.write(bytes)?;
-        self.lines += memchr::memchr_iter(b'\n', &bytes[..written]).count() as u64;
+        let separators = memchr::memchr3_iter(DELIMITER as u8, b'\n', b'\r', &bytes[..written]);
+        self.separators += separators.count() as u64;
         Ok(written)
     }
 
@@ -201,12 +200,13 @@ impl LoadedTable {
             values.push(format!("{value} AS {}", identifier(&column.name)));
             texts.push(format!("c{position}: 'VARCHAR'"));
         }
-        // A parallel reader must guess where a row begins, and fails if a text looks like rows.
-        let is_parallel = !self.has_multiline_text;
+        // A parallel reader must guess where a row begins, and may fail if a text looks like cells.
+        let is_parallel = !self.has_separator_in_text;
         let bytes = BUFFER_BYTES_MIN.max(2 * self.row_bytes_max);
         format!(
-            "SELECT {} FROM read_csv({}, {CSV_OPTIONS}, max_line_size = {bytes}, \
-             buffer_size = {bytes}, parallel = {is_parallel}, columns = {{{}}})",
+            "SELECT {} FROM read_csv({}, {CSV_OPTIONS}, delim = '{DELIMITER}', \
+             max_line_size = {bytes}, buffer_size = {bytes}, parallel = {is_parallel}, \
+             columns = {{{}}})",
             values.join(", "),
             literal(file),
             texts.join(", ")
@@ -227,5 +227,25 @@ impl LoadedTable {
         }
         lines.push(");".to_owned());
         lines
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_is_read_in_parallel_unless_a_text_has_a_separator() {
+        let directory = tempfile::tempdir().unwrap();
+        let query = |text: &str| {
+            let mut file = CsvFile::create(&directory.path().join("1.csv")).unwrap();
+            file.add_row(&[Cell::Text(text.into()), Cell::Null, Cell::Null]).unwrap();
+            file.finish(1, fixed_columns(&AGE_COLUMNS)).unwrap().query("1.csv")
+        };
+        assert!(query(r#"{"a":1,"b":2}"#).contains("parallel = true"));
+        for text in ["a\tb", "a\rb", "a\nb"] {
+            assert!(query(text).contains("parallel = false"), "{text:?}");
+        }
+        assert!(query(&"x".repeat(999_995)).contains("max_line_size = 2000000,"));
     }
 }

@@ -18,6 +18,8 @@ use crate::data::stage::Encode;
 use crate::data::time::is_date;
 use crate::support::failure::Failure;
 
+/// Separates the cells in a file. Text rarely has it, which lets DuckDB read the file in parallel.
+pub(super) const DELIMITER: char = '\t';
 /// DuckDB's limit.
 const DECIMAL_DIGITS_MAX: i64 = 38;
 /// A decimal has this many digits before its point if they fit, so that most constants do.
@@ -179,7 +181,7 @@ impl Encode for Encoder {
                 Cow::Owned(Cell::Null)
             }));
         }
-        csv::push_row(lines, cells);
+        csv::push_delimited(lines, DELIMITER, cells);
         Ok(())
     }
 }
