@@ -266,3 +266,60 @@ fn mix<T>(items: &[T], read: impl Fn(&T) -> usize) -> usize {
 fn ends(bytes: &[u8]) -> usize {
     bytes.first().zip(bytes.last()).map_or(0, |(first, last)| usize::from(first | last))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use rand::rngs::StdRng;
+    use rand::{RngExt, SeedableRng};
+
+    use super::*;
+    use crate::state::key_index::tests::assert_exact_revisions;
+    use crate::state::record::{Metadata, ValueV1};
+
+    #[test]
+    fn batch_has_the_effect_of_its_edits_and_spares_clones() {
+        let mut rng = StdRng::seed_from_u64(crate::testing::seed::seed());
+        let (mut tree, mut model) = (KeyIndex::default(), BTreeMap::<String, Record>::new());
+        for round in 0..400_u64 {
+            let (view, before) = (tree.clone(), model.clone());
+            let mut edits = Vec::new();
+            for _ in 0..rng.random_range(0..200) {
+                let key = rng.random_range(0..500).to_string();
+                let revision = rng.random_range(round / 2..=round);
+                let metadata = Metadata::new("".into(), revision, revision, 1, None);
+                let record = Record::new(key.as_bytes(), &metadata, ValueV1::Inline(b""));
+                // The tree grows, churns and vanishes.
+                if rng.random_bool([0.9, 0.5, 0.0, 0.0][(round / 25 % 4) as usize]) {
+                    let known = model.insert(key, record.clone()).filter(|_| rng.random());
+                    edits.push(Edit::Set { record, known });
+                } else {
+                    edits.push(Edit::Remove(model.remove(&key).unwrap_or(record)));
+                }
+            }
+            let mut inserted = Vec::new();
+            tree.edit_all(Order::Key, &edits, |record, neighbours| {
+                let is_between =
+                    |[a, b]: [&Record; 2]| a.key() < record.key() && record.key() < b.key();
+                assert!(neighbours.is_none_or(is_between));
+                inserted.push(String::from_utf8(record.key().into()).unwrap());
+            });
+            inserted.sort();
+            assert!(inserted.iter().eq(model.keys().filter(|key| !before.contains_key(*key))));
+            assert!(tree.len() == model.len() && tree.iter().eq(model.values()));
+            assert!(view.iter().eq(before.values()));
+            assert_exact_revisions(&tree);
+            for (rank, record) in tree.iter().enumerate() {
+                assert!(tree.is_consistent_at(record.key(), rank, record.revision));
+            }
+            let old = model.values().filter(|record| record.created_revision() < round).count();
+            if let Some(previous) = round.checked_sub(1) {
+                assert_eq!(tree.count_ranks(0..tree.len(), previous), old);
+            }
+            tree.visit_nodes(0, &mut |node, depth| {
+                assert!(!node.is_too_wide() && (depth == 0 || !node.is_too_narrow()));
+            });
+        }
+    }
+}

@@ -685,7 +685,7 @@ mod tests {
     use crate::command::key::INLINE_BYTES_MAX;
     use crate::state::record::{Metadata, ValueV1};
 
-    fn assert_exact_revisions(index: &KeyIndex) {
+    pub(super) fn assert_exact_revisions(index: &KeyIndex) {
         assert_eq!(index.revision_max, index.node.revision_max());
         if let Node::Branch(children) = &*index.node {
             children.iter().for_each(|(_, child)| assert_exact_revisions(child));

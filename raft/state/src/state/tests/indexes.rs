@@ -319,6 +319,27 @@ fn indexes_of_large_transactions_are_dropped_in_one_pass() {
 }
 
 #[test]
+fn large_transaction_finds_every_duplicate_and_may_swap_values() {
+    let put = |key: u32, a: u32| txn_put(format!("t/{key}"), json(&a.to_string()));
+    let mut state = at_level(13, [create(UNIQUE), txn_of((0..120).map(|n| put(n, 2 * n)))]);
+    let hash = state.hash;
+    // The other row is old, in the same batch or in another one, and at every place of a leaf.
+    for a in 0..240 {
+        let new_rows = (0..120).map(|n| put(200 + n, 2 * n + 1));
+        let reply = apply_next(&mut state, txn_of(new_rows.chain([put(999, a)])));
+        assert_matches!(reply, Reply::IndexViolated(_), "{a}");
+        assert_eq!(state.hash, hash);
+    }
+    let rotated = (0..120).map(|n| put(n, 2 * ((n + 70) % 120)));
+    assert_matches!(apply_next(&mut state, txn_of(rotated)), Reply::Txn(_));
+    let all = delete_range(KeyRange::prefix("t/"), false);
+    let replaced = [put(500, 0), all, put(501, 0), put(502, 2)];
+    assert_matches!(apply_next(&mut state, txn_of(replaced)), Reply::Txn(_));
+    check(&state);
+    assert_eq!(state.index_status(UNIQUE).unwrap().entries, 2);
+}
+
+#[test]
 fn memory_quota_counts_terms() {
     let mut state = state_after([create(UNIQUE)]);
     let long = format!("{:?}", "long".repeat(20));
