@@ -17,11 +17,10 @@ use crate::data::stage::stage_table;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 
-/// Every cell is read as text.
+/// Every cell is read as text. The limit of a line fits the largest row, with its defaults.
 const CSV_OPTIONS: &str = "auto_detect = false, header = false, quote = '\"', \
-    escape = '\"', new_line = '\\n', allow_quoted_nulls = false";
-/// Minimum size of DuckDB's buffers. Its threads share a file in parts of that size.
-const BUFFER_BYTES_MIN: usize = 1 << 20;
+    escape = '\"', new_line = '\\n', allow_quoted_nulls = false, max_line_size = 16000000, \
+    buffer_size = 16000000";
 const KEY_COLUMNS: [(&str, SqlType); 6] = [
     ("key", VARCHAR),
     ("value", VARCHAR),
@@ -46,8 +45,6 @@ pub(super) struct LoadedTable {
     columns: Vec<SqlColumn>,
     /// Whether a text has the delimiter or a line break.
     has_separator_in_text: bool,
-    /// No row is longer.
-    row_bytes_max: usize,
 }
 
 struct SqlColumn {
@@ -59,16 +56,15 @@ struct SqlColumn {
     refusal: Option<String>,
 }
 
-/// A file that counts its delimiters and line breaks. Each write must consist of whole rows.
+/// A file that counts its delimiters and line breaks.
 struct CsvFile {
     file: BufWriter<File>,
     separators: u64,
-    write_bytes_max: usize,
 }
 
 impl CsvFile {
     fn create(path: &Path) -> io::Result<Self> {
-        Ok(Self { file: BufWriter::new(File::create(path)?), separators: 0, write_bytes_max: 0 })
+        Ok(Self { file: BufWriter::new(File::create(path)?), separators: 0 })
     }
 
     fn add_row(&mut self, cells: &[Cell<'_>]) -> Result<(), Failure> {
@@ -80,13 +76,12 @@ impl CsvFile {
     fn finish(mut self, rows: u64, columns: Vec<SqlColumn>) -> Result<LoadedTable, Failure> {
         self.flush().map_err(file_failure)?;
         let has_separator_in_text = self.separators > rows * columns.len() as u64;
-        Ok(LoadedTable { columns, has_separator_in_text, row_bytes_max: self.write_bytes_max })
+        Ok(LoadedTable { columns, has_separator_in_text })
     }
 }
 
 impl Write for CsvFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.write_bytes_max = self.write_bytes_max.max(bytes.len());
         let written = self.file.write(bytes)?;
         let separators = memchr::memchr3_iter(DELIMITER as u8, b'\n', b'\r', &bytes[..written]);
         self.separators += separators.count() as u64;
@@ -202,11 +197,9 @@ impl LoadedTable {
         }
         // A parallel reader must guess where a row begins, and may fail if a text looks like cells.
         let is_parallel = !self.has_separator_in_text;
-        let bytes = BUFFER_BYTES_MIN.max(2 * self.row_bytes_max);
         format!(
             "SELECT {} FROM read_csv({}, {CSV_OPTIONS}, delim = '{DELIMITER}', \
-             max_line_size = {bytes}, buffer_size = {bytes}, parallel = {is_parallel}, \
-             columns = {{{}}})",
+             parallel = {is_parallel}, columns = {{{}}})",
             values.join(", "),
             literal(file),
             texts.join(", ")
@@ -246,6 +239,5 @@ mod tests {
         for text in ["a\tb", "a\rb", "a\nb"] {
             assert!(query(text).contains("parallel = false"), "{text:?}");
         }
-        assert!(query(&"x".repeat(999_995)).contains("max_line_size = 2000000,"));
     }
 }
