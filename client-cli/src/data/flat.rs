@@ -296,10 +296,10 @@ fn is_of_type(r#type: ColumnType, json: &RawValue, cell: &Cell<'_>) -> bool {
     }
 }
 
-fn to_cell<'a>(part: PlainPart) -> Cell<'a> {
+fn to_cell(part: PlainPart<'_>) -> Cell<'_> {
     match part {
-        PlainPart::Text(text) => Cell::Text(text.into()),
-        PlainPart::Integer(digits) => Cell::Number(digits.into()),
+        PlainPart::Text(text) => Cell::Text(text),
+        PlainPart::Integer(digits) => Cell::Number(digits),
         PlainPart::Boolean(value) => Cell::Boolean(value),
     }
 }

@@ -113,7 +113,7 @@ struct Page<'a> {
 pub(super) struct Item<'a> {
     key: Cow<'a, str>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) primary_key: Option<Vec<PlainPart>>,
+    pub(super) primary_key: Option<Vec<PlainPart<'a>>>,
     revision: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) row: Option<&'a RawValue>,

@@ -1,46 +1,55 @@
 //! Names for tools, which know their types only from the catalog. They take and show `148` instead of
 //! `00000000000000000148`.
 
+use std::borrow::Cow;
 use std::str::FromStr;
 
 use hearthdb_api::tables::{KeyColumn, KeyType, TableSummary};
 use serde::ser::{Error, Serialize, Serializer};
-use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::{NamePart, append_leading_part, decode_name, take_leading_part};
 
 /// The value of one part of a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PlainPart {
+pub enum PlainPart<'a> {
     /// A string or a UUID.
-    Text(String),
+    Text(Cow<'a, str>),
     /// An integer, in decimal.
-    Integer(String),
+    Integer(Cow<'a, str>),
     /// A boolean.
     Boolean(bool),
 }
 
-impl PlainPart {
+impl PlainPart<'_> {
     /// Returns the part as JSON.
     pub fn to_json(&self) -> String {
         match self {
-            Self::Text(text) => serde_json::Value::from(text.as_str()).to_string(),
-            Self::Integer(digits) => digits.clone(),
+            Self::Text(text) => serde_json::Value::from(&**text).to_string(),
+            Self::Integer(digits) => digits.to_string(),
             Self::Boolean(value) => value.to_string(),
+        }
+    }
+
+    fn into_owned(self) -> PlainPart<'static> {
+        match self {
+            Self::Text(text) => PlainPart::Text(text.into_owned().into()),
+            Self::Integer(digits) => PlainPart::Integer(digits.into_owned().into()),
+            Self::Boolean(value) => PlainPart::Boolean(value),
         }
     }
 }
 
 /// Writes the same JSON as [`PlainPart::to_json`].
-impl Serialize for PlainPart {
+impl Serialize for PlainPart<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Text(text) => serializer.serialize_str(text),
-            Self::Integer(digits) => {
-                let number: &RawValue = serde_json::from_str(digits).map_err(S::Error::custom)?;
-                number.serialize(serializer)
-            }
+            Self::Integer(digits) => match (digits.parse::<i64>(), digits.starts_with('-')) {
+                (Ok(number), _) => serializer.serialize_i64(number),
+                (_, true) => serializer.serialize_i128(digits.parse().map_err(S::Error::custom)?),
+                (_, false) => serializer.serialize_u128(digits.parse().map_err(S::Error::custom)?),
+            },
             Self::Boolean(value) => serializer.serialize_bool(*value),
         }
     }
@@ -48,7 +57,10 @@ impl Serialize for PlainPart {
 
 /// Returns the parts of `name`, which is a key without its prefix, or `None` if no name with these
 /// `columns` is encoded so.
-pub fn decode_plain_name(columns: &[KeyColumn], mut name: &str) -> Option<Vec<PlainPart>> {
+pub fn decode_plain_name<'a>(
+    columns: &[KeyColumn],
+    mut name: &'a str,
+) -> Option<Vec<PlainPart<'a>>> {
     let (last, leading) = columns.split_last()?;
     let mut parts = Vec::with_capacity(columns.len());
     for column in leading {
@@ -59,17 +71,17 @@ pub fn decode_plain_name(columns: &[KeyColumn], mut name: &str) -> Option<Vec<Pl
         if !stored.starts_with(&encoded) {
             return None;
         }
-        parts.push(decode_part(column.r#type, &text)?);
+        parts.push(decode_part(column.r#type, &text)?.into_owned());
     }
     parts.push(decode_part(last.r#type, name)?);
     Some(parts)
 }
 
 /// Returns the table that has `key`, and the parts of its name.
-pub fn decode_plain_key<'t>(
+pub fn decode_plain_key<'t, 'k>(
     tables: &'t [TableSummary],
-    key: &str,
-) -> Option<(&'t TableSummary, Vec<PlainPart>)> {
+    key: &'k str,
+) -> Option<(&'t TableSummary, Vec<PlainPart<'k>>)> {
     let mut declared = tables.iter().filter(|table| table.is_declared);
     declared.find_map(|table| {
         let name = key.strip_prefix(&table.prefix)?;
@@ -106,19 +118,26 @@ pub fn encode_plain_name(
     Ok(name)
 }
 
-fn decode_part(key_type: KeyType, text: &str) -> Option<PlainPart> {
-    fn plain<P: NamePart + ToString>(text: &str) -> Option<String> {
-        decode_name::<P>(text, 0).ok().map(|part| part.to_string())
+fn decode_part(key_type: KeyType, text: &str) -> Option<PlainPart<'_>> {
+    fn negative<P: NamePart + ToString>(text: &str) -> Option<PlainPart<'static>> {
+        decode_name::<P>(text, 0).ok().map(|part| PlainPart::Integer(part.to_string().into()))
     }
+    // Numbers of one width compare as their texts do.
+    let padded = |max: &str| {
+        let is_valid =
+            text.len() == max.len() && text.bytes().all(|it| it.is_ascii_digit()) && text <= max;
+        let zeros = text.bytes().take(max.len() - 1).take_while(|byte| *byte == b'0').count();
+        is_valid.then(|| PlainPart::Integer(text[zeros..].into()))
+    };
     let is_negative = text.starts_with('-');
     match key_type {
-        KeyType::String | KeyType::Unknown => Some(PlainPart::Text(text.to_owned())),
-        KeyType::Integer if is_negative => plain::<i64>(text).map(PlainPart::Integer),
-        KeyType::Integer => plain::<u64>(text).map(PlainPart::Integer),
-        KeyType::Integer128 if is_negative => plain::<i128>(text).map(PlainPart::Integer),
-        KeyType::Integer128 => plain::<u128>(text).map(PlainPart::Integer),
+        KeyType::String | KeyType::Unknown => Some(PlainPart::Text(text.into())),
+        KeyType::Integer if is_negative => negative::<i64>(text),
+        KeyType::Integer => padded("18446744073709551615"),
+        KeyType::Integer128 if is_negative => negative::<i128>(text),
+        KeyType::Integer128 => padded("0340282366920938463463374607431768211455"),
         KeyType::Boolean => text.parse().ok().map(PlainPart::Boolean),
-        KeyType::Uuid => plain::<Uuid>(text).map(PlainPart::Text),
+        KeyType::Uuid => decode_name::<Uuid>(text, 0).ok().map(|_| PlainPart::Text(text.into())),
     }
 }
 
@@ -170,6 +189,22 @@ mod tests {
             prop_assert_eq!(format!("[{json}]"), serde_json::to_string(&name).unwrap());
             prop_assert_eq!(format!("[{json}]"), serde_json::to_string(&parts).unwrap());
         }
+    }
+
+    #[test]
+    fn integers_are_decoded_up_to_the_limits_of_their_types() {
+        let json = |columns: Vec<KeyColumn>, name: &str| {
+            decode_plain_name(&columns, name).map(|parts| serde_json::to_string(&parts).unwrap())
+        };
+        for number in [0, 10, u64::MAX] {
+            assert_eq!(json(columns::<u64>(), &number.to_text()), Some(format!("[{number}]")));
+        }
+        for number in [0, u128::MAX] {
+            assert_eq!(json(columns::<u128>(), &number.to_text()), Some(format!("[{number}]")));
+        }
+        assert_eq!(json(columns::<i128>(), &i128::MIN.to_text()), Some(format!("[{}]", i128::MIN)));
+        assert_eq!(json(columns::<u64>(), "18446744073709551616"), None);
+        assert_eq!(json(columns::<u128>(), "0340282366920938463463374607431768211456"), None);
     }
 
     #[test]
