@@ -76,6 +76,7 @@ pub mod mock_server;
 pub mod options;
 mod path;
 mod plaintext;
+mod raw_page;
 mod retry;
 pub mod sessions;
 pub mod store;

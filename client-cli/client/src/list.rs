@@ -7,11 +7,14 @@ use std::vec;
 use bytes::Bytes;
 pub use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::kv::{KeyItem, KeyPage, PrefixItem};
+use serde::Deserialize;
 
-use crate::client::Client;
+use crate::client::{Call, Client};
+use crate::connection::HttpResponse;
 use crate::error::Error;
 use crate::kv::Consistency;
 use crate::path::Query;
+use crate::retry::RequestKind;
 
 /// Options for listing keys. The default lists all keys in byte order, without values.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -58,6 +61,21 @@ pub struct Page {
     pub next: Option<String>,
     /// Number of keys in the whole prefix or range, if requested.
     pub count: Option<u64>,
+}
+
+/// A page that is not decoded yet, so that the next one can be requested first.
+#[derive(Debug)]
+pub struct RawPage {
+    next: Option<String>,
+    response: HttpResponse,
+}
+
+impl RawPage {
+    /// Decodes the page.
+    pub fn decode(&self) -> Result<Page, Error> {
+        let has_next = |page: &KeyPage<'static>| page.next.as_deref() == self.next.as_deref();
+        self.response.decode_page(has_next).map(Page::from)
+    }
 }
 
 /// An entry that stands for all keys that begin with it, like a folder.
@@ -177,14 +195,39 @@ impl Paginator {
             return Ok(None);
         }
         let page = self.client.kv_list(&self.options).await?;
-        self.options.revision = Some(page.revision);
+        self.advance(page.revision, page.next.clone());
+        Ok(Some(page))
+    }
+
+    /// Like [`Paginator::next_page`], for a reader that decodes the pages on another thread.
+    pub async fn next_raw_page(&mut self) -> Result<Option<RawPage>, Error> {
+        #[derive(Deserialize)]
+        struct Head {
+            revision: u64,
+        }
+        self.items = Vec::new().into_iter();
+        if self.is_done {
+            return Ok(None);
+        }
+        let call = Call::get(RequestKind::Read, self.options.path("/v1/kv"));
+        let response = self.client.call(call).await?;
+        let revision = match self.options.revision {
+            Some(revision) => revision,
+            None => response.json::<Head>()?.revision,
+        };
+        let next = response.peek_next()?;
+        self.advance(revision, next.clone());
+        Ok(Some(RawPage { next, response }))
+    }
+
+    fn advance(&mut self, revision: u64, next: Option<String>) {
+        self.options.revision = Some(revision);
         self.options.offset = 0;
         self.options.count &= self.options.delimiter.is_some();
-        match &page.next {
-            Some(next) => self.options.after = Some(next.clone()),
+        match next {
+            Some(next) => self.options.after = Some(next),
             None => self.is_done = true,
         }
-        Ok(Some(page))
     }
 }
 
@@ -233,6 +276,25 @@ mod tests {
 
     use super::{Item, ListOptions};
     use crate::mock_server::{MockServer, json};
+
+    #[tokio::test]
+    async fn raw_pages_continue_before_they_are_decoded() {
+        let item = r#"{"key":"\"next\":","revision":3,"created_revision":2,"size":0}"#;
+        let server = MockServer::start(vec![
+            json(&format!(r#"{{"revision":9,"items":[{item}],"next":"b"}}"#)),
+            json(r#"{"revision":9,"next":"c","items":[],"other":{"next":null}}"#),
+        ])
+        .await;
+        let mut paginator = server.client().kv_paginate(ListOptions::default());
+        let first = paginator.next_raw_page().await.unwrap().unwrap();
+        let misplaced = paginator.next_raw_page().await.unwrap().unwrap();
+        assert_eq!(
+            server.request_lines(),
+            ["GET /v1/kv?prefix=", "GET /v1/kv?prefix=&after=b&revision=9"]
+        );
+        assert_eq!(first.decode().unwrap().items[0].key, "\"next\":");
+        assert!(misplaced.decode().is_err());
+    }
 
     #[tokio::test]
     async fn paginator_reads_all_pages_at_one_revision() {

@@ -83,18 +83,6 @@ impl RawRow<'_> {
 }
 
 impl RawRowPage {
-    /// A node writes `next` after the rows. [`Self::rows`] verifies the result.
-    fn new(response: HttpResponse) -> Result<Self, Error> {
-        const MEMBER: &[u8] = b"\"next\":";
-        let body = &response.body;
-        let position = body.windows(MEMBER.len()).rposition(|window| window == MEMBER);
-        let rest = position.map_or(&b"null"[..], |position| &body[position + MEMBER.len()..]);
-        let next = Option::<String>::deserialize(&mut serde_json::Deserializer::from_slice(rest));
-        let next =
-            next.map_err(|error| response.protocol_error(format!("invalid next: {error}")))?;
-        Ok(Self { next, response })
-    }
-
     /// Decodes the rows.
     pub fn rows(&self) -> Result<Vec<RawRow<'_>>, Error> {
         #[derive(Deserialize)]
@@ -103,12 +91,7 @@ impl RawRowPage {
             items: Vec<RawRow<'a>>,
             next: Option<String>,
         }
-        let reason = match serde_json::from_slice::<Page<'_>>(&self.response.body) {
-            Ok(page) if page.next == self.next => return Ok(page.items),
-            Ok(_) => "next does not follow the rows".to_owned(),
-            Err(error) => format!("invalid response body: {error}"),
-        };
-        Err(self.response.protocol_error(reason))
+        Ok(self.response.decode_page::<Page<'_>>(|page| page.next == self.next)?.items)
     }
 }
 
@@ -146,7 +129,8 @@ impl Client {
 
     /// Like [`Client::table_rows`], for a reader of many pages.
     pub async fn raw_table_rows(&self, prefix: &str, rows: &RowQuery) -> Result<RawRowPage, Error> {
-        RawRowPage::new(self.call(Call::get(RequestKind::Read, rows_path(prefix, rows)?)).await?)
+        let response = self.call(Call::get(RequestKind::Read, rows_path(prefix, rows)?)).await?;
+        Ok(RawRowPage { next: response.peek_next()?, response })
     }
 }
 

@@ -31,15 +31,32 @@ pub(crate) fn push_delimited<'a>(
         if position > 0 {
             line.push(delimiter);
         }
-        let cell: &Cell<'a> = cell.borrow();
-        let text = cell.to_text().unwrap_or_default();
-        match cell {
-            Cell::Null | Cell::Absent | Cell::Boolean(_) | Cell::Number(_) => line.push_str(&text),
-            _ if text.contains('"') => line.extend(["\"", &text.replace('"', "\"\""), "\""]),
-            _ => line.extend(["\"", &text, "\""]),
-        }
+        push_cell(line, cell.borrow());
     }
     line.push('\n');
+}
+
+/// Appends one cell, without a delimiter.
+pub(crate) fn push_cell(line: &mut String, cell: &Cell<'_>) {
+    match cell {
+        Cell::Null | Cell::Absent => {}
+        Cell::Boolean(value) => line.push_str(if *value { "true" } else { "false" }),
+        Cell::Number(digits) => line.push_str(digits),
+        Cell::Text(text) => push_quoted(line, text),
+        Cell::Nested(_) | Cell::Blob(_) => push_quoted(line, &cell.to_text().unwrap_or_default()),
+    }
+}
+
+fn push_quoted(line: &mut String, text: &str) {
+    line.push('"');
+    let mut start = 0;
+    // Each quote ends one piece, and begins the next.
+    for quote in memchr::memchr_iter(b'"', text.as_bytes()) {
+        line.push_str(&text[start..=quote]);
+        start = quote;
+    }
+    line.push_str(&text[start..]);
+    line.push('"');
 }
 
 /// Returns a line for a spreadsheet, without its end. Text that could run as a formula gets a leading apostrophe.

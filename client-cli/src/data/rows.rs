@@ -31,6 +31,7 @@ pub(crate) enum Cell<'a> {
 }
 
 impl<'a> Cell<'a> {
+    #[inline]
     pub(crate) fn from_json(json: &'a RawValue) -> Self {
         let json = json.get();
         match json.as_bytes().first() {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::kv::Consistency;
-use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page};
+use hearth_client::list::{ListOptions, PAGE_KEYS_MAX, Page, RawPage};
 use hearth_client::tables::{RawRowPage, RowQuery, TableList, TableSummary};
 use hearthdb_api::tables::CATALOG_PREFIX;
 use hearthdb_model::index::IndexDefinition;
@@ -198,8 +198,9 @@ impl Snapshot {
             consistency,
             ..ListOptions::default()
         });
-        let visit_page = move |state: &mut S, page: Page| visit_keys(state, &page, visit);
-        let next_page = async || paginator.next_page().await.map_err(read_failure);
+        let visit_page =
+            move |state: &mut S, page: RawPage| visit_keys(state, &page.decode()?, visit);
+        let next_page = async || paginator.next_raw_page().await.map_err(read_failure);
         pipeline(next_page, state, visit_page, counter("keys read")).await
     }
 

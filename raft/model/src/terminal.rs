@@ -10,10 +10,9 @@ pub fn is_control(c: char) -> bool {
 
 /// Returns whether `text` has a character for which [`is_control`] holds.
 pub fn has_control(text: &str) -> bool {
-    // Each of them begins with one of these bytes. Without an early exit, the compiler tests many
-    // bytes at once.
-    let may_be_control = |byte| matches!(byte, ..b' ' | 0x7f | 0xc2 | 0xe2);
-    text.bytes().fold(false, |found, byte| found | may_be_control(byte))
+    // Without an early exit, the compiler tests many bytes at once.
+    let is_printable_ascii = |byte: u8| byte.wrapping_sub(b' ') <= b'~' - b' ';
+    text.bytes().fold(false, |found, byte| found | !is_printable_ascii(byte))
         && text.contains(is_control)
 }
 

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use hearth_client::client::Client;
 use hearth_client::error::Code;
-use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX};
+use hearth_client::list::{Item, ListOptions, PAGE_KEYS_MAX, Page, RawPage};
 use tokio::task::spawn_blocking;
 
 use super::format::format_key_count;
@@ -53,21 +53,21 @@ impl Export {
         let mut paginator = client.kv_paginate(options.clone());
         let progress = output_counter("keys", output);
         let (mut revision, mut keys, mut session_keys) = (None, 0, 0);
-        let mut next = paginator.next_page().await;
+        let mut next = paginator.next_raw_page().await;
         while let Some(page) = next? {
-            let (now, items) = (SystemTime::now(), page.items);
-            keys += items.len() as u64;
-            session_keys += items.iter().filter(|item| item.session.is_some()).count();
-            let lines = spawn_blocking(move || to_lines(items, now));
-            next = paginator.next_page().await;
-            let lines = lines.await.map_err(|error| Failure::Failed(error.to_string()))??;
+            let now = SystemTime::now();
+            let encoded = spawn_blocking(move || encode(&page, now));
+            next = paginator.next_raw_page().await;
+            let page = encoded.await.map_err(|error| Failure::Failed(error.to_string()))??;
             if revision.replace(page.revision).is_none() {
                 output.json(&Line {
                     begin_export: Some(Begin { revision: page.revision }),
                     ..Line::default()
                 })?;
             }
-            output.bytes(&lines)?;
+            output.bytes(&page.lines)?;
+            keys += page.keys;
+            session_keys += page.session_keys;
             progress.set_position(keys);
         }
         drop(progress);
@@ -114,13 +114,24 @@ async fn add_tables(
     Ok(())
 }
 
-/// Encodes the items of a page that was received at `now`.
-fn to_lines(items: Vec<Item>, now: SystemTime) -> Result<Vec<u8>, Failure> {
+/// The lines of a page.
+struct EncodedPage {
+    revision: u64,
+    keys: u64,
+    session_keys: usize,
+    lines: Vec<u8>,
+}
+
+/// Encodes a page that was received at `now`.
+fn encode(page: &RawPage, now: SystemTime) -> Result<EncodedPage, Failure> {
+    let Page { revision, items, .. } = page.decode()?;
+    let keys = items.len() as u64;
+    let session_keys = items.iter().filter(|item| item.session.is_some()).count();
     let mut lines = Vec::new();
     let mut output = Output::to_writers(Format::Json, &mut lines, io::sink());
     items.into_iter().try_for_each(|item| output.json(&to_line(item, now)?))?;
     drop(output);
-    Ok(lines)
+    Ok(EncodedPage { revision, keys, session_keys, lines })
 }
 
 fn to_line(item: Item, now: SystemTime) -> Result<Line, Failure> {

@@ -161,27 +161,29 @@ fn is_json(column: &Column) -> bool {
 
 impl Encode for Encoder {
     fn encode(&mut self, row: &FlatRow<'_>, lines: &mut String) -> Result<(), Failure> {
-        let mut cells = Vec::with_capacity(self.surveys.len());
         for (position, (column, cell)) in row.cells().enumerate() {
             if position == self.surveys.len() {
                 // DuckDB would skip an empty line.
                 let is_omitted = position > 0 && !self.used.includes(&column.name);
                 self.surveys.push(Survey { is_omitted, ..Survey::default() });
             }
+            if position > 0 {
+                lines.push(DELIMITER);
+            }
             if self.surveys[position].is_omitted {
-                cells.push(Cow::Owned(Cell::Null));
                 continue;
             }
             let is_text = self.is_text(column);
             let survey = &mut self.surveys[position];
             let encoded =
                 if is_text { Some(Cow::Borrowed(cell)) } else { survey.add(column, cell) };
-            cells.push(encoded.unwrap_or_else(|| {
+            if let Some(encoded) = encoded {
+                csv::push_cell(lines, &encoded);
+            } else {
                 survey.unfit_row.get_or_insert_with(|| row.name());
-                Cow::Owned(Cell::Null)
-            }));
+            }
         }
-        csv::push_delimited(lines, DELIMITER, cells);
+        lines.push('\n');
         Ok(())
     }
 }

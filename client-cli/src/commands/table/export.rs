@@ -206,8 +206,7 @@ impl Encode for JsonLines {
 
 impl Encode for Csv {
     fn encode(&mut self, row: &FlatRow<'_>, lines: &mut String) -> Result<(), Failure> {
-        let mut cells = Vec::with_capacity(row.cells().size_hint().1.unwrap_or_default());
-        for (column, cell) in row.cells() {
+        for (position, (column, cell)) in row.cells().enumerate() {
             let refuse = |problem: &str| {
                 let (column, row) = (&column.name, row.name());
                 Failure::Failed(format!("the column {column} of the row {row} {problem}"))
@@ -221,9 +220,12 @@ impl Encode for Csv {
                     "has the character U+0000, which CSV cannot hold. Remove it, or use -o json",
                 ));
             }
-            cells.push(cell);
+            if position > 0 {
+                lines.push(',');
+            }
+            csv::push_cell(lines, &cell);
         }
-        csv::push_row(lines, cells);
+        lines.push('\n');
         Ok(())
     }
 }
