@@ -8,6 +8,11 @@ use hearthdb_cli::support::output::Output;
 use hearthdb_cli::support::supervisor;
 use hearthdb_cli::{commands, usage};
 
+/// Exports and reverts allocate rows on one thread and free them on another, which is slow with
+/// glibc's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     for (name, value) in std::env::vars_os() {
         let trimmed = trim_variable(value.clone());
