@@ -133,12 +133,20 @@ class Client(contextlib.AbstractContextManager["Client"]):
         """Returns all keys under the prefix at one revision or time, by default the current one."""
         params = present(prefix=prefix, values=True, limit=1000, revision=revision,
                          at=timestamp(at))
-        entries = []
+        entries: list[Entry] = []
+        items: list[Json] = []
+
+        def parse_items() -> None:
+            entries.extend(map(parse_entry, items))
+            items.clear()
+
         while True:
-            page = self._transport.send("GET", "/v1/kv", params=params).json()
-            entries += [parse_entry(item) for item in page["items"]]
+            page = self._transport.send("GET", "/v1/kv", params=params,
+                                        meanwhile=parse_items).json()
+            items += page["items"]
             params.setdefault("revision", page["revision"])
             if page["next"] is None:
+                parse_items()
                 return Listing(params["revision"], entries)
             params["after"] = page["next"]
             params.pop("at", None)

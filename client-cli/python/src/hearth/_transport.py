@@ -8,7 +8,7 @@ import re
 import ssl
 import time
 import uuid
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
 import httpcore
@@ -137,11 +137,13 @@ class Transport:
 
     def send(self, method: str, path: str, headers: dict[str, str] | None = None, *,
              timeout: float | None = None, attempt_timeout: float | None = None, wait: float = 0,
-             stream: contextlib.ExitStack | None = None, **options: Any) -> httpx.Response:
+             stream: contextlib.ExitStack | None = None,
+             meanwhile: Callable[[], None] = lambda: None, **options: Any) -> httpx.Response:
         """Returns the first successful response. The request must be safe to repeat.
 
         The node may hold the request for `wait`, which extends both timeouts. With `stream`, the
-        caller reads the body, and the response stays open until that stack exits.
+        caller reads the body, and the response stays open until that stack exits. `meanwhile`
+        runs before each wait for the node.
         """
         headers = self._headers | (headers or {})
         is_write, uncertain = "Idempotency-Key" in headers, False
@@ -162,6 +164,7 @@ class Transport:
         streaming = False
 
         def waits() -> Iterator[float]:
+            meanwhile()
             if streaming:
                 return itertools.takewhile(lambda _: not self.closed,
                                            self._waits(url, STREAM_IDLE_SECONDS, PROBE_SECONDS))
