@@ -46,6 +46,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a round has failed to start its thread.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_BYTES_MIN: u64 = 4 << 20;
+/// A round waits for as long as the state loses this much in each such time.
+const SHRINK_BYTES: u64 = 256 << 10;
+const SHRINK_WAIT: Duration = Duration::from_millis(500);
 /// The state is locked for this many moves. After a wait for the lock, it is kept for as long again, up to a
 /// maximum, so that bulk writes cannot starve a round.
 const MOVES_PER_LOCK: usize = 128;
@@ -175,7 +178,7 @@ impl Defragmenter {
             DropGuard::new(self.state.memory_pressure(), |it| it.set_writes_paused(false));
         let mut applied = self.state.subscribe();
         let mut round: Option<BoxFuture<'_, io::Result<()>>> = None;
-        let mut used_bytes = 0;
+        let mut shrinking = None;
         loop {
             if let Some(result) = round.as_mut().and_then(FutureExt::now_or_never) {
                 round = None;
@@ -185,10 +188,7 @@ impl Defragmenter {
                 }
             }
             let is_due = self.check();
-            let usage = self.usage();
-            let may_wait = usage.used_bytes < std::mem::replace(&mut used_bytes, usage.used_bytes)
-                && usage.used_bytes + self.gaps.lock().returnable_bytes(usage)
-                    <= self.memory_bytes_max;
+            let may_wait = self.may_wait(is_due, &mut shrinking);
             if is_due && !may_wait && round.is_none() && !self.state.held_views().is_any_held() {
                 let this = Arc::clone(&self);
                 let work = move || {
@@ -208,6 +208,17 @@ impl Defragmenter {
 
     fn usage(&self) -> Usage {
         Usage { used_bytes: self.state.memory_usage().0, freed_bytes: self.state.freed_bytes() }
+    }
+
+    /// Returns whether a round that `is_due` may wait for a bulk delete. `shrinking` is the time and the size
+    /// of the state when the round became due, or when the state had last lost [`SHRINK_BYTES`].
+    fn may_wait(&self, is_due: bool, shrinking: &mut Option<(Instant, u64)>) -> bool {
+        let usage = self.usage();
+        shrinking.take_if(|(_, bytes)| !is_due || usage.used_bytes + SHRINK_BYTES <= *bytes);
+        let bytes = usage.used_bytes + self.gaps.lock().returnable_bytes(usage);
+        is_due
+            && shrinking.get_or_insert((Instant::now(), usage.used_bytes)).0.elapsed() < SHRINK_WAIT
+            && bytes <= self.memory_bytes_max
     }
 
     /// Updates the node's memory pressure, and returns whether a round is due.
