@@ -13,8 +13,14 @@ pub(crate) fn member<'a>(json: &'a [u8], name: &str) -> Option<&'a [u8]> {
         let key = take_value(&mut rest)?;
         rest = rest.strip_prefix(b":")?;
         let value = take_value(&mut rest)?;
-        let may_match = key.len() == name.len() + 2 || key.contains(&b'\\');
-        if may_match && string(key).is_some_and(|key| key == name) {
+        let is_match = match key {
+            // An escape is longer than its character.
+            [b'"', text @ .., b'"'] if text.len() <= name.len() => {
+                text == name.as_bytes() && !text.contains(&b'\\')
+            }
+            _ => key.contains(&b'\\') && string(key).is_some_and(|key| key == name),
+        };
+        if is_match {
             found = Some(value);
         }
         if rest == b"}" {
@@ -35,7 +41,7 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
             b'{' | b'[' => depth += 1,
             b'}' | b']' => depth -= 1,
             b'"' => loop {
-                end += 1 + memchr::memchr2(b'"', b'\\', rest.get(end + 1..)?)?;
+                end += 1 + find_quote_or_escape(rest.get(end + 1..)?)?;
                 if rest[end] == b'"' {
                     break;
                 }
@@ -45,6 +51,14 @@ fn take_value<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
         }
         end += 1;
     }
+}
+
+fn find_quote_or_escape(text: &[u8]) -> Option<usize> {
+    /// Names and most values end before a vectorised search has paid off.
+    const SHORT_BYTES: usize = 16;
+    let (short, rest) = text.split_at(text.len().min(SHORT_BYTES));
+    let found = short.iter().position(|byte| matches!(byte, b'"' | b'\\'));
+    found.or_else(|| Some(short.len() + memchr::memchr2(b'"', b'\\', rest)?))
 }
 
 /// Decodes a string. Returns `None` for any other value, and for invalid Unicode.
