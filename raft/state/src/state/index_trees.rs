@@ -198,8 +198,7 @@ impl State {
         exempt: Vec<IndexId>,
         change: impl FnOnce(&mut Self) -> R,
     ) -> (R, bool) {
-        static OFF: LazyLock<bool> = LazyLock::new(|| std::env::var("X_NOBATCH").is_ok());
-        if rows < BATCH_ROWS_MIN || self.indexes.iter().len() == 0 || *OFF {
+        if rows < BATCH_ROWS_MIN || self.indexes.iter().len() == 0 {
             return (change(self), false);
         }
         let is_nested = self.index_trees.batch.is_some();

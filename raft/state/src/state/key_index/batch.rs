@@ -14,7 +14,7 @@ use std::ops::Range;
 
 use triomphe::Arc;
 
-use super::{KeyIndex, LEAF_WIDTH, Node, Order, child_index, insert_even, remove_exact};
+use super::{KeyIndex, LEAF_WIDTH, Node, Order, child_index, insert_even, remove_even};
 use crate::state::record::Record;
 
 /// The number of edits that are searched together. Their paths must fit in the CPU's cache.
@@ -86,11 +86,13 @@ impl KeyIndex {
         }
         let mut start = 0;
         let positions = ends.into_iter().map(|end| &bytes[std::mem::replace(&mut start, end)..end]);
-        let mut sorted = Vec::from_iter(positions.zip(edits));
-        // The last edit of a position decides. The sort is stable, and the first of equals is kept.
-        sorted.sort_by_key(|(position, _)| *position);
+        let entries = positions.enumerate().map(|(number, it)| (abbreviate(it), it, number));
+        let mut sorted = Vec::from_iter(entries);
+        sorted.sort_unstable();
+        // The last edit of a position decides, and the first of equals is kept.
         sorted.reverse();
-        sorted.dedup_by_key(|(position, _)| *position);
+        sorted.dedup_by_key(|(abbreviation, position, _)| (*abbreviation, *position));
+        let sorted = Vec::from_iter(sorted.iter().map(|&(_, it, number)| (it, &edits[number])));
 
         let mut postponed = Vec::new();
         for group in sorted.chunks(*GROUP_EDITS) {
@@ -116,9 +118,16 @@ impl KeyIndex {
             distinct.dedup_by_key(|node| std::ptr::from_ref(*node));
             load(&distinct);
             let mut level = Vec::with_capacity(group.len());
-            for (node, (position, _)) in nodes.iter_mut().zip(group) {
+            let mut previous: Option<(&Node, usize)> = None;
+            for (node, &(position, _)) in nodes.iter_mut().zip(group) {
                 let Node::Branch(children) = *node else { break };
-                let index = child_index(children, position);
+                // Near the root, most edits take the same child as the one on their right.
+                let index = match previous.filter(|(other, _)| std::ptr::eq(*other, *node)) {
+                    Some((_, index)) if index == 0 || *children[index].0 <= *position => index,
+                    Some((_, index)) => child_index(&children[..index], position),
+                    None => child_index(children, position),
+                };
+                previous = Some((*node, index));
                 level.push(index);
                 *node = &*children[index].1.node;
             }
@@ -153,7 +162,7 @@ impl KeyIndex {
                     Effect::adding(record)
                 }
                 (Edit::Remove(_), Ok(index)) if entries.len() > *LEAF_WIDTH.start() => {
-                    let removed_revision = Some(remove_exact(entries, index).revision);
+                    let removed_revision = Some(remove_even(entries, index).revision);
                     Effect { added_revisions: None, removed_revision }
                 }
                 _ => return None,
@@ -172,6 +181,14 @@ impl KeyIndex {
         }
         Some(effect)
     }
+}
+
+/// Returns a number that orders most positions without another look at their bytes.
+fn abbreviate(position: &[u8]) -> u128 {
+    let mut bytes = [0; size_of::<u128>()];
+    let length = position.len().min(bytes.len());
+    bytes[..length].copy_from_slice(&position[..length]);
+    u128::from_be_bytes(bytes)
 }
 
 /// What an edit has changed in each subtree on its path.

@@ -206,9 +206,10 @@ fn insert_even<T>(entries: &mut Vec<T>, index: usize, entry: T) {
     entries.insert(index, entry);
 }
 
-fn remove_exact<T>(entries: &mut Vec<T>, index: usize) -> T {
+/// The reverse of [`insert_even`].
+fn remove_even<T>(entries: &mut Vec<T>, index: usize) -> T {
     let removed = entries.remove(index);
-    entries.shrink_to_fit();
+    entries.shrink_to(entries.len().next_multiple_of(2));
     removed
 }
 
@@ -398,21 +399,15 @@ impl KeyIndex {
         let removed = match Arc::make_mut(&mut self.node) {
             Node::Leaf(entries, order) => {
                 let index = locate(entries, *order, key, known).ok()?;
-                remove_exact(entries, index)
+                remove_even(entries, index)
             }
             Node::Branch(children) => {
                 let index = child_index(children, key);
                 let removed = children[index].1.remove_below(key, known)?;
                 if children[index].1.is_too_narrow() {
                     let left = index.saturating_sub(1);
-                    let (_, right) = remove_exact(children, left + 1);
-                    children[left].1 = Self::new(match (&*children[left].1.node, &*right.node) {
-                        (Node::Leaf(a, order), Node::Leaf(b, _)) => {
-                            Node::Leaf([&a[..], b].concat(), *order)
-                        }
-                        (Node::Branch(a), Node::Branch(b)) => Node::Branch([&a[..], b].concat()),
-                        _ => unreachable!("all leaves have the same depth"),
-                    });
+                    let (_, right) = remove_even(children, left + 1);
+                    children[left].1.append(right);
                     split_child(children, left);
                 }
                 removed
@@ -421,6 +416,22 @@ impl KeyIndex {
         self.len -= 1;
         self.forget_revision(removed.revision);
         Some(removed)
+    }
+
+    /// Takes over the entries of its `right` neighbour. Moving them reads no record.
+    fn append(&mut self, right: Self) {
+        fn join<T>(left: &mut Vec<T>, right: Vec<T>) {
+            left.reserve_exact(right.len());
+            left.extend(right);
+        }
+        self.len += right.len;
+        self.created_max = self.created_max.max(right.created_max);
+        self.revision_max = self.revision_max.max(right.revision_max);
+        match (Arc::make_mut(&mut self.node), Arc::unwrap_or_clone(right.node)) {
+            (Node::Leaf(left, _), Node::Leaf(right, _)) => join(left, right),
+            (Node::Branch(left), Node::Branch(right)) => join(left, right),
+            _ => unreachable!("all leaves have the same depth"),
+        }
     }
 
     /// Drops the leaves that precede that of `key`. The tree may only be read afterwards.
