@@ -2,16 +2,18 @@
 
 use std::time::SystemTime;
 
+use futures_util::StreamExt;
+use futures_util::stream::FuturesOrdered;
 use hearth_client::batch::{BatchOpResult, Operation};
 use hearth_client::client::Client;
-use hearth_client::error::{Code, Problem};
+use hearth_client::error::{Code, Error, Outcome, Problem};
 use hearth_client::kv::Consistency;
 use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_model::limits::{BULK_PAGE_BYTES_MAX, BULK_PAGE_ROWS_MAX};
 
 use super::duplicates::{Duplicates, describe, find_conflict};
 use super::staging::{Staged, StagedKey};
-use crate::support::bulk_write::{BulkWriter, Refusal};
+use crate::support::bulk_write::{BulkWriter, Refusal, send};
 use crate::support::failure::Failure;
 use crate::support::import::{quote, write_failure};
 use crate::support::output::Output;
@@ -20,6 +22,9 @@ use crate::support::progress::Progress;
 /// The rows in a page beside other requests, which wait while it is applied. It must still be a bulk request.
 const BUSY_PAGE_ROWS: usize = 250;
 
+/// With two, the CLI and the leader prepare one page while the nodes apply the other.
+const PAGES_IN_FLIGHT_MAX: usize = 2;
+
 /// The policy for a key that already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Existing {
@@ -27,6 +32,14 @@ pub(crate) enum Existing {
     Compare,
     Skip,
     Overwrite,
+    /// Like `Overwrite`, for a table that had no rows.
+    Impossible,
+}
+
+impl Existing {
+    fn is_kept(self) -> bool {
+        matches!(self, Self::Compare | Self::Skip)
+    }
 }
 
 /// Number of keys that were written, and that were not for each reason.
@@ -69,24 +82,92 @@ pub(crate) async fn write_keys(
         progress: Progress::new(staged.keys, unit),
         output,
     };
-    let mut page = Vec::new();
-    let mut page_bytes = 0;
-    for key in staged.read().map_err(Failure::Failed)? {
-        let key = key.map_err(Failure::Failed)?;
-        // The key is also in a condition.
-        page_bytes += 2 * key.key.len() + key.value.len();
-        page.push(key);
-        let rows_max =
-            if writer.bulk.is_cluster_busy() { BUSY_PAGE_ROWS } else { BULK_PAGE_ROWS_MAX };
-        if page.len() == rows_max || page_bytes >= BULK_PAGE_BYTES_MAX {
-            writer.write_page(&mut page).await?;
-            page_bytes = 0;
+    let mut keys = staged.read().map_err(Failure::Failed)?;
+    loop {
+        let mut page = writer.read_page(&mut keys)?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        writer.write_page(&mut page).await?;
+        if existing == Existing::Impossible
+            && writer.counts.refused == 0
+            && !writer.bulk.is_cluster_busy()
+            && std::env::var("X_SERIAL").is_err()
+        {
+            for mut page in writer.write_overlapping(&mut keys).await? {
+                writer.write_page(&mut page).await?;
+            }
         }
     }
-    writer.write_page(&mut page).await
 }
 
 impl KeyWriter<'_, '_> {
+    fn read_page(
+        &self,
+        keys: &mut impl Iterator<Item = Result<StagedKey, String>>,
+    ) -> Result<Vec<StagedKey>, Failure> {
+        let rows_max =
+            if self.bulk.is_cluster_busy() { BUSY_PAGE_ROWS } else { BULK_PAGE_ROWS_MAX };
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        while page.len() < rows_max
+            && bytes < BULK_PAGE_BYTES_MAX
+            && let Some(key) = keys.next()
+        {
+            let key = key.map_err(Failure::Failed)?;
+            // The key is also in a condition.
+            bytes += 2 * key.key.len() + key.value.len();
+            page.push(key);
+        }
+        Ok(page)
+    }
+
+    /// Writes new rows without waiting for each page, until one is refused or the cluster is busy. Returns the
+    /// pages that were read but not written.
+    ///
+    /// Each page requires the last key of the one before. They thus keep their order, which decides the row
+    /// that gets a unique value.
+    async fn write_overlapping(
+        &mut self,
+        keys: &mut impl Iterator<Item = Result<StagedKey, String>>,
+    ) -> Result<Vec<Vec<StagedKey>>, Failure> {
+        let (mut in_flight, mut unwritten) = (FuturesOrdered::new(), Vec::new());
+        let (client, mut previous_key, mut may_continue) = (self.client, None, true);
+        loop {
+            while may_continue && in_flight.len() < PAGES_IN_FLIGHT_MAX {
+                let page = self.read_page(keys)?;
+                let Some(last) = page.last() else { break };
+                let mut txn = to_txn(&page, self.existing, SystemTime::now());
+                if let Some(key) = previous_key.replace(last.key.clone()) {
+                    txn.conditions.push(Condition {
+                        key,
+                        exists: Some(true),
+                        ..Condition::default()
+                    });
+                }
+                in_flight.push_back(async move { (send(client, &txn).await, page) });
+            }
+            let Some((response, page)) = in_flight.next().await else { return Ok(unwritten) };
+            match response {
+                Ok(response) if response.succeeded => {
+                    self.counts.set += page.len() as u64;
+                    self.progress.add(page.len() as u64, self.output);
+                    may_continue &= !response.is_cluster_busy;
+                    continue;
+                }
+                Ok(_) => {
+                    if std::env::var("X_TRACE").is_ok() {
+                        self.progress.note("overtaken", self.output);
+                    }
+                }
+                Err(Failure::Client(Error::Api(problem)))
+                    if problem.outcome != Outcome::Unknown => {}
+                Err(failure) => return Err(failure),
+            }
+            may_continue = false;
+            unwritten.push(page);
+        }
+    }
+
     /// Empties `page`.
     async fn write_page(&mut self, page: &mut Vec<StagedKey>) -> Result<(), Failure> {
         let total = page.len() as u64;
@@ -185,7 +266,7 @@ impl KeyWriter<'_, '_> {
             return Ok(());
         }
         // A key that exists counts as such, even if its new value is a duplicate.
-        if self.existing != Existing::Overwrite {
+        if self.existing.is_kept() {
             self.remove_existing(page).await?;
         }
         duplicates.add_index(self.client, index, page).await
@@ -206,7 +287,7 @@ pub(crate) fn to_txn<'a>(
 ) -> Txn {
     let mut txn = Txn::default();
     for StagedKey { key, value, content_type, expires_at, .. } in keys {
-        if existing != Existing::Overwrite {
+        if existing.is_kept() {
             let (key, exists) = (key.clone(), Some(false));
             txn.conditions.push(Condition { key, exists, ..Condition::default() });
         }

@@ -122,8 +122,11 @@ impl Import {
     ) -> Result<(), Failure> {
         let total = format_count(staged.keys, "row");
         let mut counts = Counts::default();
-        // Without either flag, the table has no rows.
-        let existing = if self.skip_existing { Existing::Skip } else { Existing::Overwrite };
+        let existing = match (self.skip_existing, table.rows) {
+            (true, _) => Existing::Skip,
+            (false, 0) => Existing::Impossible,
+            (false, _) => Existing::Overwrite,
+        };
         let written = write_keys(client, staged, existing, "rows", &mut counts, output).await;
         let Counts { set, kept, refused, .. } = counts;
         if let Err(failure) = written {
