@@ -1,8 +1,7 @@
 //! Sends the transactions of an import, a revert or a paged delete.
 //!
-//! They go one at a time, so their order is that of the input, and the node's pacer can pause between
-//! them beside other writes. Their idempotency keys form a sequence, which takes one entry of the
-//! idempotency table however many there are.
+//! Beside other requests, they go one at a time, so that the node's pacer can pause between them. Their
+//! idempotency keys form a sequence, which takes one entry of the idempotency table however many there are.
 
 use hearth_client::client::Client;
 use hearth_client::error::{Code, Error, Problem};
@@ -12,6 +11,9 @@ use hearthdb_store::backend::SequencedKey;
 
 use super::failure::Failure;
 use super::import::without_idempotency_key;
+
+/// The keys in a page of a delete or a revert beside other requests, which wait while it is applied.
+pub(crate) const BUSY_PAGE_KEYS: usize = 500;
 
 /// The reason why a transaction has changed nothing, if only some of its rows may be the cause.
 #[derive(Debug)]

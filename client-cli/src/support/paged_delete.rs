@@ -6,7 +6,7 @@ use hearth_client::list::ListOptions;
 use hearth_client::txn::{Op, Range, Txn, TxnOpResult};
 use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 
-use super::bulk_write::send;
+use super::bulk_write::{BUSY_PAGE_KEYS, send};
 use super::failure::Failure;
 use super::import::without_idempotency_key;
 use super::output::Output;
@@ -64,15 +64,23 @@ async fn delete_all(
     mut progress: Progress,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
+    let mut page_keys = BULK_PAGE_ROWS_MAX;
     loop {
         let keys_before = deletion.keys;
-        for end in list_page_ends(client, first).await? {
+        for end in list_page_ends(client, first, page_keys).await? {
             let range = Range { prefix: Some(first.prefix.clone()), start: None, end: Some(end) };
             let response = send(client, &Txn::unconditional([Op::DeleteRange(range)])).await?;
             if let [TxnOpResult::DeleteRange { deleted, .. }] = response.results[..] {
                 deletion.add(deleted, response.revision);
             }
             progress.set(deletion.keys, output);
+            let next_keys =
+                if response.is_cluster_busy { BUSY_PAGE_KEYS } else { BULK_PAGE_ROWS_MAX };
+            if deletion.keys > keys_before
+                && std::mem::replace(&mut page_keys, next_keys) != next_keys
+            {
+                break;
+            }
         }
         // At most one page is left. Or the text of a key that is not UTF-8 precedes all keys, and
         // would be the end of the first page forever.
@@ -87,10 +95,14 @@ async fn delete_all(
 }
 
 /// Returns the key that follows each of the first full pages.
-async fn list_page_ends(client: &Client, first: &ListOptions) -> Result<Vec<String>, Failure> {
+async fn list_page_ends(
+    client: &Client,
+    first: &ListOptions,
+    page_keys: usize,
+) -> Result<Vec<String>, Failure> {
     let mut ends = Vec::new();
     for pages in 1..=LISTED_PAGES_MAX {
-        let list = ListOptions { offset: (pages * BULK_PAGE_ROWS_MAX) as u64, ..first.clone() };
+        let list = ListOptions { offset: (pages * page_keys) as u64, ..first.clone() };
         let Some(end) = client.kv_list(&list).await?.items.pop() else { break };
         ends.push(end.key);
     }

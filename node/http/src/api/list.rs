@@ -29,7 +29,7 @@ use hearthdb_state::state::record::PinnedRecord;
 use crate::extract::consistency::ReadQuery;
 #[cfg(test)]
 use crate::extract::consistency::RevisionQuery;
-use crate::extract::consistency::read_view;
+use crate::extract::consistency::{read_view, read_view_for_bulk_work};
 use crate::extract::encoding::ValueEncoding;
 #[cfg(test)]
 use crate::extract::range::RangeQuery;
@@ -138,7 +138,12 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
     let scan_permit = caller.admit_scan(request).await?;
-    let (mut view, headers) = read_view(&caller, consistency, request.revision).await?;
+    // This is how a paged delete finds the ends of its pages.
+    let (mut view, headers) = if request.offset > 0 && request.limit == 1 && !request.count_values {
+        read_view_for_bulk_work(&caller, consistency, request.revision).await?
+    } else {
+        read_view(&caller, consistency, request.revision).await?
+    };
     if view.revision() < min_revision {
         drop(view);
         view = caller.view_at_least(min_revision).await?;

@@ -42,9 +42,19 @@ pub async fn read_view(
     consistency: Consistency,
     revision: Option<u64>,
 ) -> Result<(View, HeaderMap), Problem> {
+    let read = read_view_for_bulk_work(caller, consistency, revision).await?;
+    caller.store().await?.record_client_read();
+    Ok(read)
+}
+
+/// Like [`read_view`], but leaves the cluster idle.
+pub(crate) async fn read_view_for_bulk_work(
+    caller: &Caller,
+    consistency: Consistency,
+    revision: Option<u64>,
+) -> Result<(View, HeaderMap), Problem> {
     let (view, age_max) = caller.read(consistency, revision).await?;
     let store = caller.store().await?;
-    store.record_client_read();
     let mut headers = data_headers(store, revision.unwrap_or(view.revision()));
     if let Some(age_max) = age_max {
         let ms = u64::try_from(age_max.as_millis()).unwrap_or(u64::MAX);

@@ -20,7 +20,7 @@ use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 use super::plan::{Direction, Exclusion, Plan, Record, Write, now_ms, only_key};
 use super::unique;
 use crate::commands::kv::changes::ChangeStream;
-use crate::support::bulk_write::{BulkWriter, Refusal};
+use crate::support::bulk_write::{BUSY_PAGE_KEYS, BulkWriter, Refusal};
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::progress::{Progress, counter};
@@ -229,7 +229,8 @@ impl Writer<'_, '_> {
     fn next_batch(&mut self, units: &mut VecDeque<Unit>, steps: &mut VecDeque<usize>) -> Vec<Unit> {
         let mut batch = Batch::default();
         let mut checked_step = None;
-        while batch.units.len() < self.bulk.units() {
+        let keys_max = if self.bulk.is_cluster_busy() { BUSY_PAGE_KEYS } else { usize::MAX };
+        while batch.units.len() < self.bulk.units() && batch.keys.len() < keys_max {
             let plan = &mut *self.plan;
             let next = units.pop_front().or_else(|| {
                 let step = steps.pop_front_if(|step| is_atomic(plan, *step))?;
