@@ -18,9 +18,7 @@ use super::{KeyIndex, LEAF_WIDTH, Node, Order, child_index, insert_even, remove_
 use crate::state::record::Record;
 
 /// The number of edits that are searched together. Their paths must fit in the CPU's cache.
-static GROUP_EDITS: std::sync::LazyLock<usize> = std::sync::LazyLock::new(|| {
-    std::env::var("X_GROUP").ok().and_then(|it| it.parse().ok()).unwrap_or(32)
-});
+const GROUP_EDITS: usize = 32;
 const CACHE_LINE_BYTES: usize = 64;
 
 /// A change of the entry at one position, which all of its records have.
@@ -95,7 +93,7 @@ impl KeyIndex {
         let sorted = Vec::from_iter(sorted.iter().map(|&(_, it, number)| (it, &edits[number])));
 
         let mut postponed = Vec::new();
-        for group in sorted.chunks(*GROUP_EDITS) {
+        for group in sorted.chunks(GROUP_EDITS) {
             let Paths { levels, places } = self.find_paths(order, group);
             for (number, (&(position, edit), place)) in group.iter().zip(places).enumerate() {
                 let path = levels.iter().map(|level| level[number]);
