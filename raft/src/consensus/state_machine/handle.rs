@@ -12,8 +12,8 @@
 //! the following updates to copy again.
 //!
 //! Bulk work alternates between reading a page and writing it, and would make every page copy. A view
-//! that so few readers have taken is therefore withdrawn before the next batch. The checks that admit a
-//! write [peek](StateHandle::peek) instead of taking one.
+//! that so few readers have taken is therefore withdrawn before the next batch, unless the last one had an
+//! ordinary write. The checks that admit a write [peek](StateHandle::peek) instead of taking one.
 //!
 //! **No state.** A node can be [without a state](Slot). Every method that reads one then returns `None`,
 //! and the counters keep their last values, except for the memory, the applied index and the feature level.
@@ -460,9 +460,7 @@ impl StateHandle {
     /// Withdraws the view if few readers have taken it, so that the next batch need not copy the trees.
     /// The state must be locked.
     pub(super) fn withdraw_rare_view(&self) {
-        static KEEP: std::sync::LazyLock<bool> =
-            std::sync::LazyLock::new(|| std::env::var("X_KEEPVIEW").is_ok());
-        if self.0.views_taken.swap(0, Ordering::Relaxed) <= RARE_VIEWS_MAX && !*KEEP {
+        if self.0.views_taken.swap(0, Ordering::Relaxed) <= RARE_VIEWS_MAX {
             self.0.view.store(None);
         }
     }

@@ -71,6 +71,8 @@ pub struct StateMachine {
     watches: Arc<Watches>,
     /// Key changes of the batch being applied.
     changes: Changes,
+    /// Whether the last batch had a write that was not part of a bulk request.
+    had_ordinary_write: bool,
     value_writer: BackgroundWriter,
     metrics: StateMetrics,
 }
@@ -93,6 +95,7 @@ impl StateMachine {
             checkpoints,
             watches,
             changes,
+            had_ordinary_write: false,
             metrics,
         }
     }
@@ -130,7 +133,11 @@ impl StateMachine {
                     return Ok(ValueLog::default());
                 }
             };
-            self.handle.withdraw_rare_view();
+            // Batches of requests can follow each other before any of their readers has run.
+            if !self.had_ordinary_write {
+                self.handle.withdraw_rare_view();
+            }
+            let ordinary_writes = self.changes.ordinary_writes;
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
             let (count, mut entries) = (batch.len(), batch.drain(..));
             while state.history.log.end() < end_max
@@ -173,6 +180,7 @@ impl StateMachine {
             batch.extend(rest);
             let applied_entries = count - batch.len();
             self.metrics.apply_batch_entries.observe(applied_entries as f64);
+            self.had_ordinary_write = self.changes.ordinary_writes > ordinary_writes;
             self.handle.set_ordinary_writes(self.changes.ordinary_writes);
             self.handle.publish_progress(state);
             self.metrics.observe(state);
