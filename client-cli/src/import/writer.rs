@@ -13,7 +13,7 @@ use hearthdb_model::limits::{BULK_PAGE_BYTES_MAX, BULK_PAGE_ROWS_MAX};
 
 use super::duplicates::{Duplicates, describe, find_conflict};
 use super::staging::{Staged, StagedKey};
-use crate::support::bulk_write::{BulkWriter, Refusal, send};
+use crate::support::bulk_write::{BulkWriter, PAGES_IN_FLIGHT_MAX, Refusal, send};
 use crate::support::failure::Failure;
 use crate::support::import::{quote, write_failure};
 use crate::support::output::Output;
@@ -21,9 +21,6 @@ use crate::support::progress::Progress;
 
 /// The rows in a page beside other requests, which wait while it is applied. It must still be a bulk request.
 const BUSY_PAGE_ROWS: usize = 250;
-
-/// With two, the CLI and the leader prepare one page while the nodes apply the other.
-const PAGES_IN_FLIGHT_MAX: usize = 2;
 
 /// The policy for a key that already exists.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,7 +89,6 @@ pub(crate) async fn write_keys(
         if existing == Existing::Impossible
             && writer.counts.refused == 0
             && !writer.bulk.is_cluster_busy()
-            && std::env::var("X_SERIAL").is_err()
         {
             for mut page in writer.write_overlapping(&mut keys).await? {
                 writer.write_page(&mut page).await?;
@@ -154,11 +150,8 @@ impl KeyWriter<'_, '_> {
                     may_continue &= !response.is_cluster_busy;
                     continue;
                 }
-                Ok(_) => {
-                    if std::env::var("X_TRACE").is_ok() {
-                        self.progress.note("overtaken", self.output);
-                    }
-                }
+                // The next page is refused too. Both are repeated one by one, which finds the cause.
+                Ok(_) => {}
                 Err(Failure::Client(Error::Api(problem)))
                     if problem.outcome != Outcome::Unknown => {}
                 Err(failure) => return Err(failure),

@@ -14,6 +14,8 @@ use super::import::without_idempotency_key;
 
 /// The keys in a page of a delete or a revert beside other requests, which wait while it is applied.
 pub(crate) const BUSY_PAGE_KEYS: usize = 500;
+/// The pages that are sent at once to an idle cluster, so that one is prepared while the other is applied.
+pub(crate) const PAGES_IN_FLIGHT_MAX: usize = 2;
 
 /// The reason why a transaction has changed nothing, if only some of its rows may be the cause.
 #[derive(Debug)]

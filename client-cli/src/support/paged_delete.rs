@@ -1,12 +1,13 @@
 //! Deletes a prefix of any size.
 
+use futures_util::future::join_all;
 use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
 use hearth_client::list::ListOptions;
 use hearth_client::txn::{Op, Range, Txn, TxnOpResult};
 use hearthdb_model::limits::BULK_PAGE_ROWS_MAX;
 
-use super::bulk_write::{BUSY_PAGE_KEYS, send};
+use super::bulk_write::{BUSY_PAGE_KEYS, PAGES_IN_FLIGHT_MAX, send};
 use super::failure::Failure;
 use super::import::without_idempotency_key;
 use super::output::Output;
@@ -28,7 +29,8 @@ pub(crate) struct Deletion {
 
 impl Deletion {
     fn add(&mut self, keys: u64, revision: u64) {
-        if self.keys == 0 {
+        // A page can overtake the one before it.
+        if self.keys == 0 || keys > 0 && revision < self.first_revision {
             self.first_revision = revision;
         }
         self.keys += keys;
@@ -36,7 +38,7 @@ impl Deletion {
     }
 }
 
-/// Deletes the keys with `prefix` in their order, and shows the progress. None is left at the last revision.
+/// Deletes the keys with `prefix`, and shows the progress. None is left at the last revision.
 pub(crate) async fn delete_in_pages(
     client: &Client,
     prefix: &str,
@@ -64,23 +66,27 @@ async fn delete_all(
     mut progress: Progress,
     output: &mut Output<'_>,
 ) -> Result<(), Failure> {
-    let mut page_keys = BULK_PAGE_ROWS_MAX;
+    let (mut page_keys, mut pages_at_once) = (BULK_PAGE_ROWS_MAX, 1_usize);
     loop {
-        let keys_before = deletion.keys;
-        for end in list_page_ends(client, first, page_keys).await? {
-            let range = Range { prefix: Some(first.prefix.clone()), start: None, end: Some(end) };
-            let response = send(client, &Txn::unconditional([Op::DeleteRange(range)])).await?;
-            if let [TxnOpResult::DeleteRange { deleted, .. }] = response.results[..] {
-                deletion.add(deleted, response.revision);
+        let (keys_before, listed_keys) = (deletion.keys, page_keys);
+        let ends = list_page_ends(client, first, listed_keys).await?;
+        let mut rest = &ends[..];
+        // Another size of page needs a new list.
+        while !rest.is_empty() && (page_keys == listed_keys || deletion.keys == keys_before) {
+            let (group, later) = rest.split_at(pages_at_once.min(rest.len()));
+            rest = later;
+            let pages = to_txns(&first.prefix, group);
+            for response in join_all(pages.iter().map(|page| send(client, page))).await {
+                let response = response?;
+                if let [TxnOpResult::DeleteRange { deleted, .. }] = response.results[..] {
+                    deletion.add(deleted, response.revision);
+                }
+                (page_keys, pages_at_once) = match response.is_cluster_busy {
+                    true => (BUSY_PAGE_KEYS, 1),
+                    false => (BULK_PAGE_ROWS_MAX, PAGES_IN_FLIGHT_MAX),
+                };
             }
             progress.set(deletion.keys, output);
-            let next_keys =
-                if response.is_cluster_busy { BUSY_PAGE_KEYS } else { BULK_PAGE_ROWS_MAX };
-            if deletion.keys > keys_before
-                && std::mem::replace(&mut page_keys, next_keys) != next_keys
-            {
-                break;
-            }
         }
         // At most one page is left. Or the text of a key that is not UTF-8 precedes all keys, and
         // would be the end of the first page forever.
@@ -92,6 +98,18 @@ async fn delete_all(
     let response = response.map_err(without_idempotency_key)?;
     deletion.add(response.deleted, response.revision);
     Ok(())
+}
+
+/// Returns the deletes of the pages with these `ends`. The first includes all keys before its page.
+fn to_txns(prefix: &str, ends: &[String]) -> Vec<Txn> {
+    let starts = std::iter::once(None).chain(ends.iter().map(Some));
+    let pages = starts.zip(ends).map(|(start, end)| {
+        // The text of a key that is not UTF-8 may be out of order.
+        let start = start.filter(|start| *start < end).cloned();
+        let range = Range { prefix: Some(prefix.to_owned()), start, end: Some(end.clone()) };
+        Txn::unconditional([Op::DeleteRange(range)])
+    });
+    pages.collect()
 }
 
 /// Returns the key that follows each of the first full pages.
