@@ -148,4 +148,18 @@ def reverted_deletes(shell):
     ensure_equal("the undone revert", "", export(shell, "seat"))
 
 
-TESTS = any_settings, other_programs, own_exports, duplicates, reverted_deletes
+def many_pages(shell):
+    """the first row gets a unique value although pages overlap, and a paged delete leaves no row"""
+    shell.hearth("index", "create", "pass/:unique:n", "--force")
+    wait_until("the index", lambda: "building" not in shell.hearth("index", "list"))
+    # The first duplicate has its page refused, which the page with the second must not overtake.
+    repeated = {18_500: 0, 19_500: 18_600}
+    rows = "".join(f'{{"id":{it},"n":{repeated.get(it, it)}}}\n' for it in range(21_000))
+    error = shell.hearth("table", "import", "pass", "--primary-key=id", stdin=rows, status=1)
+    lines = [it.split()[2] for it in error.splitlines() if "was refused" in it]
+    ensure_equal(error, [f"{it + 1}:" for it in repeated], lines)
+    [dropped] = shell.rows("table", "drop", "pass", "--yes")
+    ensure_equal("the dropped rows", 20_998, dropped["rows"])
+
+
+TESTS = any_settings, other_programs, own_exports, duplicates, reverted_deletes, many_pages
