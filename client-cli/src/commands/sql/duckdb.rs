@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Stdio;
 
 use hearthdb_model::terminal::escape_line;
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::{Pid, Signal, getpriority_process, kill_process_group, setpriority_pgrp};
 use serde::Deserialize;
 use tempfile::TempDir;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
@@ -25,6 +25,8 @@ const INSTALL: &str = "hearth sql needs DuckDB 2.0 or later, as the program duck
     with `pipx install duckdb-cli`, or from https://duckdb.org/install";
 /// Each thread needs its own buffers within the memory limit.
 const THREADS_MAX: usize = 4;
+/// The default of `nice`.
+const ADDED_NICENESS: i32 = 10;
 const SETTINGS: &str = "\
     SET TimeZone = 'UTC';
     SET Calendar = 'gregorian';
@@ -190,6 +192,10 @@ impl Duckdb {
             .stderr(File::create(self.directory().join(ERROR_FILE)).map_err(file_failure)?)
             .spawn()
             .map_err(|error| Failure::Failed(format!("cannot run duckdb: {error}. {INSTALL}")))?;
+        // On the machine of a node, a query must not take the cores from requests.
+        getpriority_process(None)
+            .and_then(|niceness| setpriority_pgrp(Some(group), niceness + ADDED_NICENESS))
+            .map_err(|error| Failure::Failed(format!("cannot lower duckdb's priority: {error}")))?;
         let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(pipe_failure(io::Error::from(ErrorKind::NotConnected)));
         };
