@@ -238,7 +238,12 @@ async fn a_false_position_gets_a_current_read_and_is_replaced() {
         assert_eq!(reply.text(), count.to_string(), "{position}");
         assert_eq!(cookie_names(&reply), ["hearth_read", "hearth_write"], "{position}");
         let revision = store.get(COUNTERS.key("a")).await.unwrap().unwrap().revision;
-        assert_eq!(reply.header("hearth-position"), format!("{revision:012x}-{tag}"));
+        // The nodes may still be recording the application's start, which takes revisions too.
+        increment(&store, "b").await.unwrap();
+        let later = store.get(COUNTERS.key("b")).await.unwrap().unwrap().revision;
+        let mut current = (revision..later).map(|revision| format!("{revision:012x}-{tag}"));
+        let replacement = reply.header("hearth-position");
+        assert!(current.any(|it| it == replacement), "{replacement}: {revision}..{later}");
     }
 }
 
