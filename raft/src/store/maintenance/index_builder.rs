@@ -26,7 +26,7 @@ use crate::store::leader_router::LeaderRouter;
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between attempts to replace an index, because each may read its whole table.
 const REPLACE_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum pause after a step. A step that takes longer has mostly waited.
+/// Maximum pause after a step of a build. A step that takes longer has mostly waited.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Interval between log messages about the progress.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
@@ -61,8 +61,10 @@ impl IndexBuilder {
                 advanced.iter().for_each(|index| self.log_status(index, &mut log_at));
                 has_advanced |= !advanced.is_empty();
                 if size == StepSize::Small && !advanced.is_empty() {
-                    // The pause leaves about half of the time to requests alone.
-                    sleep(started.elapsed().min(PAUSE_MAX)).await;
+                    // The pause leaves about half of the time to requests alone. No rollout waits for a
+                    // drop, so that leaves three quarters.
+                    let pauses = if index.phase == Phase::Dropping { 3 } else { 1 };
+                    sleep(pauses * started.elapsed().min(PAUSE_MAX)).await;
                 }
             }
             if !has_advanced {
