@@ -1,6 +1,6 @@
 //! Finds the rows of a page that a unique index would refuse, so that each does not cost a transaction.
 //!
-//! A refusal names only the index. Once an index has refused a row, the values of the rest of the page
+//! A refusal names only the index. Once an index has refused a row, the values of the page
 //! are therefore looked up in it, and compared with each other. The cluster still checks every row
 //! that is sent.
 
@@ -94,13 +94,11 @@ impl Duplicates {
     }
 }
 
-/// Returns the unique index that has refused `row`, and the key of the row that has its value. Returns
-/// `None` for any other problem, or if the client may not read that row.
-pub(super) async fn find_conflict(
+/// Returns the unique index that has refused a duplicate, or `None` for any other problem.
+pub(super) async fn refusing_index(
     client: &Client,
     problem: &Problem,
-    row: &StagedKey,
-) -> Result<Option<(IndexDefinition, String)>, Failure> {
+) -> Result<Option<IndexDefinition>, Failure> {
     let name = problem.index.as_ref().filter(|_| problem.has_code(Code::Duplicate));
     let mut index = name.and_then(|name| name.parse::<IndexDefinition>().ok());
     // The name does not tell which letters `::lower` lowers.
@@ -108,14 +106,22 @@ pub(super) async fn find_conflict(
         let listed = client.indexes().await?.into_iter().find(|index| Some(&index.name) == name);
         index = listed.and_then(|index| index.definition());
     }
-    let term = index.as_ref().and_then(|index| unique_term(index, row));
-    let Some((index, term)) = index.zip(term) else { return Ok(None) };
-    let holder = find_holder(client, &index, &term).await?;
-    Ok(holder.map(|holder| (index, holder)))
+    Ok(index)
+}
+
+/// Returns the reason why `index` has refused `row`, which names the row that has its value. Returns `None`
+/// if the client may not read that row.
+pub(super) async fn find_conflict(
+    client: &Client,
+    index: &IndexDefinition,
+    row: &StagedKey,
+) -> Result<Option<String>, Failure> {
+    let Some(term) = unique_term(index, row) else { return Ok(None) };
+    Ok(find_holder(client, index, &term).await?.map(|holder| describe(&holder, index)))
 }
 
 /// Returns the reason why `index` refuses a row that has the value of `holder`.
-pub(super) fn describe(holder: &str, index: &IndexDefinition) -> String {
+fn describe(holder: &str, index: &IndexDefinition) -> String {
     format!("{} has the same value in index {}", quote(holder), index.name())
 }
 

@@ -9,9 +9,10 @@ use hearth_client::client::Client;
 use hearth_client::error::{Code, Error, Outcome, Problem};
 use hearth_client::kv::Consistency;
 use hearth_client::txn::{Condition, Op, Txn};
+use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::{BULK_PAGE_BYTES_MAX, BULK_PAGE_ROWS_MAX};
 
-use super::duplicates::{Duplicates, describe, find_conflict};
+use super::duplicates::{Duplicates, find_conflict, refusing_index};
 use super::staging::{Staged, StagedKey};
 use crate::support::bulk_write::{BulkWriter, PAGES_IN_FLIGHT_MAX, Refusal, send};
 use crate::support::failure::Failure;
@@ -198,10 +199,22 @@ impl KeyWriter<'_, '_> {
                         self.count_existing(&page.remove(0), false);
                     }
                 }
-                Some(Refusal::Row(problem)) if count == 1 => {
-                    self.refuse_first(page, problem, &mut duplicates).await?;
+                Some(Refusal::Row(problem)) => {
+                    let index = refusing_index(self.client, &problem).await?;
+                    if count == 1 {
+                        self.refuse_row(page.remove(0), problem, index.as_ref()).await?;
+                    }
+                    if let Some(index) = index
+                        && !page.is_empty()
+                        && !duplicates.has_index(&index)
+                    {
+                        // A key that exists counts as such, even if its new value is a duplicate.
+                        if self.existing.is_kept() {
+                            self.remove_existing(page).await?;
+                        }
+                        duplicates.add_index(self.client, index, page).await?;
+                    }
                 }
-                Some(Refusal::Row(_)) => {}
             }
         }
     }
@@ -237,32 +250,23 @@ impl KeyWriter<'_, '_> {
         }
     }
 
-    /// Removes and lists the first row of `page`, if an index has refused it. Any other problem ends the
-    /// import.
-    async fn refuse_first(
+    /// Lists a row that an index has refused. Any other problem ends the import.
+    async fn refuse_row(
         &mut self,
-        page: &mut Vec<StagedKey>,
+        key: StagedKey,
         mut problem: Box<Problem>,
-        duplicates: &mut Duplicates,
+        unique_index: Option<&IndexDefinition>,
     ) -> Result<(), Failure> {
-        let key = page.remove(0);
         if problem.index.is_none() {
             problem.detail = format!("{}: {}", key.place, problem.detail);
             return Err(write_failure(&key.key, problem));
         }
-        let Some((index, holder)) = find_conflict(self.client, &problem, &key).await? else {
-            self.refuse(&key, &problem.detail);
-            return Ok(());
+        let conflict = match unique_index {
+            Some(index) => find_conflict(self.client, index, &key).await?,
+            None => None,
         };
-        self.refuse(&key, &describe(&holder, &index));
-        if page.is_empty() || duplicates.has_index(&index) {
-            return Ok(());
-        }
-        // A key that exists counts as such, even if its new value is a duplicate.
-        if self.existing.is_kept() {
-            self.remove_existing(page).await?;
-        }
-        duplicates.add_index(self.client, index, page).await
+        self.refuse(&key, conflict.as_ref().unwrap_or(&problem.detail));
+        Ok(())
     }
 
     fn refuse(&mut self, key: &StagedKey, reason: &str) {
