@@ -129,12 +129,11 @@ async fn duplicates_cost_no_transaction_after_the_first() {
     };
     let free = json(r#"{"revision":7,"items":[]}"#);
     for (lookup, holder, refused, expected_keys) in [
-        (held_by("t/0"), "t/0", &["t/2", "t/4"][..], &["t/3", "t/5", "u/6"][..]),
-        // The value has become free, so the next row takes it.
-        (free, "t/2", &["t/4"][..], &["t/2", "t/3", "t/5", "u/6"][..]),
+        (held_by("t/0"), "t/0", &["t/1", "t/2", "t/4"][..], &["t/3", "t/5", "u/6"][..]),
+        // The value has become free, so the first row takes it.
+        (free, "t/1", &["t/2", "t/4"][..], &["t/1", "t/3", "t/5", "u/6"][..]),
     ] {
-        let mut replies = vec![duplicate.clone(); 3];
-        replies.extend([held_by("t/0"), lookup]);
+        let mut replies = vec![duplicate.clone(), lookup];
         replies.extend(vec![written.clone(); 3]);
         let run = run(&line, replies).await;
 
@@ -143,7 +142,7 @@ async fn duplicates_cost_no_transaction_after_the_first() {
             assert!(run.stderr.contains(&refusal), "{}", run.stderr);
         }
         let mut sent_keys = Vec::new();
-        for request in &run.server.requests()[5..] {
+        for request in &run.server.requests()[2..] {
             let txn: Value = serde_json::from_slice(&request.body).unwrap();
             sent_keys.extend(txn["then"].as_array().unwrap().iter().map(|put| put["key"].clone()));
         }
