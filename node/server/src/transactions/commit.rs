@@ -145,8 +145,8 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         or_else: Vec::new(),
     };
     txn.conditions.extend(catalog.as_deref().map(catalog::condition));
-    if let Some(start) = &store.pass_start {
-        headroom::check(start, &view, &txn)?;
+    if store.leaves_headroom {
+        headroom::check(&caller.store().await?.quota_usage(), &view, &txn)?;
     }
     let level = view.feature_level();
     drop((view, permit));

@@ -4,7 +4,6 @@ use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use hearthdb_raft::QuotaUsage;
 use hearthdb_state::command::context::Fence;
 use hearthdb_state::command::principal::APPLICATION_PRINCIPAL;
 use hearthdb_state::state::contents::State;
@@ -50,8 +49,8 @@ pub struct LocalStore {
     pub(super) fence: Option<Fence>,
     /// See [`LocalStore::for_backfills`].
     pub(super) is_backfill: bool,
-    /// See [`LocalStore::for_backfills`]. Boxed, because every request has a store.
-    pub(super) pass_start: Option<Box<QuotaUsage>>,
+    /// See [`LocalStore::for_backfills`].
+    pub(super) leaves_headroom: bool,
     /// Whether every read and attempt asks the leader first.
     pub(super) is_current: bool,
     /// Whether it has its own [rights](super::rights) even behind a `Role`.
@@ -103,7 +102,7 @@ impl LocalStore {
             authorization,
             fence: None,
             is_backfill: false,
-            pass_start: None,
+            leaves_headroom: false,
             is_current: false,
             keeps_rights: false,
             web_sessions: OnceLock::new(),
@@ -115,13 +114,12 @@ impl LocalStore {
         }
     }
 
-    /// Returns a store whose transactions never wait for an index, nor for the release's admission. Given
-    /// the usage at the start of a pass, they leave a part of each quota to other writes.
-    pub fn for_backfills(scheduler: &Arc<Scheduler>, pass_start: Option<QuotaUsage>) -> Store {
-        let pass_start = pass_start.map(Box::new);
+    /// Returns a store whose transactions never wait for an index, nor for the release's admission. With
+    /// `leaves_headroom`, they leave a part of each quota to other writes.
+    pub fn for_backfills(scheduler: &Arc<Scheduler>, leaves_headroom: bool) -> Store {
         let authorization = Authorization::application("(backfill)");
         let plain = Self::plain(scheduler, authorization);
-        Store::new(Arc::new(Self { is_backfill: true, pass_start, is_current: true, ..plain }))
+        Store::new(Arc::new(Self { is_backfill: true, leaves_headroom, is_current: true, ..plain }))
     }
 
     /// Returns a store for another principal, whose writes count as writes of this one.
@@ -137,7 +135,7 @@ impl LocalStore {
         Self {
             fence: self.fence.clone(),
             is_backfill: self.is_backfill,
-            pass_start: self.pass_start.clone(),
+            leaves_headroom: self.leaves_headroom,
             is_current: self.is_current,
             keeps_rights: self.keeps_rights,
             web_sessions: self.web_sessions.clone(),

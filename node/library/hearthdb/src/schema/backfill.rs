@@ -243,7 +243,7 @@ impl BackfillTask {
         let old_failures = self.report.forgotten_failures;
         self.is_paused = false;
         if self.first_pass.is_some() {
-            self.writer.first_pass_store = Some(self.writer.guard.first_pass_store(raft));
+            self.writer.first_pass_store = Some(self.writer.guard.first_pass_store());
         }
         let mut pass = self.report.begin_pass(raft)?;
         if let Some(checkpoint) = &self.checkpoint {

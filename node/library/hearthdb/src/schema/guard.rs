@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use hearthdb_monitoring::log_throttle::LogThrottle;
-use hearthdb_raft::{QuotaUsage, RaftStore};
+use hearthdb_raft::RaftStore;
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::status::application_health::STALE_REASON;
@@ -52,8 +52,6 @@ pub(crate) struct ReleaseGuard {
     /// Its writes need no admission.
     pub(super) store: Store,
     scheduler: Arc<Scheduler>,
-    /// The usage when the first backfill began. They share it, or each would halve the headroom again.
-    first_usage: Arc<OnceLock<QuotaUsage>>,
 }
 
 impl ReleaseGuard {
@@ -86,9 +84,8 @@ impl ReleaseGuard {
             is_forced,
             contact_deadline: Arc::default(),
             node: Arc::downgrade(node),
-            store: LocalStore::for_backfills(&context.scheduler, None),
+            store: LocalStore::for_backfills(&context.scheduler, false),
             scheduler: Arc::clone(&context.scheduler),
-            first_usage: Arc::default(),
         };
         if has_release {
             share_identity(node, identity.clone());
@@ -256,9 +253,8 @@ impl ReleaseGuard {
     }
 
     /// Like [`ReleaseGuard::store`], but it leaves a part of each quota to other writes.
-    pub(super) fn first_pass_store(&self, raft: &RaftStore) -> Store {
-        let usage = self.first_usage.get_or_init(|| raft.quota_usage());
-        LocalStore::for_backfills(&self.scheduler, Some(*usage))
+    pub(super) fn first_pass_store(&self) -> Store {
+        LocalStore::for_backfills(&self.scheduler, true)
     }
 
     /// Returns whether this node knows that its release or its build is stale, and reports that once.

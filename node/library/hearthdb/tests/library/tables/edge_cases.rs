@@ -186,18 +186,19 @@ async fn a_growing_backfill_leaves_a_tenth_free_and_continues_once_it_fits() -> 
 }
 
 #[tokio::test]
-async fn a_backfill_that_adds_little_or_nothing_runs_on_a_nearly_full_store() -> Result<()> {
+async fn a_nearly_full_store_admits_only_a_backfill_that_adds_nothing() -> Result<()> {
     async fn shorten(tx: &Transaction, id: u64, user: &mut User) -> Result<()> {
         user.email.truncate(39_900);
         fill(tx, id, user).await
     }
     let shrinking: fn() -> App = || empty_app().backfill("handles", USERS, is_unfilled, shorten);
-    for new in [shrinking, app] {
+    for (new, is_admitted) in [(shrinking, true), (app, false)] {
         let mut cluster = start(1, empty_app, &SMALL_STORE).await;
         insert(&cluster.store(0), 0..20, &"x".repeat(40_000)).await;
         cluster.store(0).put(BALLAST.key(0), &"x".repeat(230_000)).await?;
-        cluster.upgrade(new).await.unwrap();
-        assert!(has_column(&cluster, 19, "handle").await);
+        // A node that restarts during a paused pass finds the store in this state.
+        assert_eq!(cluster.upgrade(new).await.is_ok(), is_admitted);
+        assert_eq!(has_column(&cluster, 0, "handle").await, is_admitted);
     }
     Ok(())
 }
