@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::vec;
 
 use bytes::Bytes;
+use hearthdb_api::headers::HEARTH_BACKGROUND;
 pub use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_api::kv::{KeyItem, KeyPage, PrefixItem};
 use serde::Deserialize;
@@ -141,6 +142,14 @@ impl Client {
     /// the requested revision is not available.
     pub async fn kv_list(&self, list: &ListOptions) -> Result<Page, Error> {
         self.read::<KeyPage<'_>>(list.path("/v1/kv")).await.map(Page::from)
+    }
+
+    /// Like [`Client::kv_list`], for a step of whole-table work. It does not count as a client's read,
+    /// so the cluster stays idle.
+    pub async fn kv_list_in_background(&self, list: &ListOptions) -> Result<Page, Error> {
+        let call = Call::get(RequestKind::Read, list.path("/v1/kv"));
+        let response = self.call(call.header(HEARTH_BACKGROUND, "true")?).await?;
+        response.json::<KeyPage<'_>>().map(Page::from)
     }
 
     /// Returns a paginator that fetches pages on demand.

@@ -1,5 +1,6 @@
 //! Deletes a prefix of any size.
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
@@ -17,6 +18,13 @@ use super::text::format_count;
 /// Number of pages whose ends are listed together. A list makes the node take a view of its state, and
 /// the next delete then copies every tree node that it changes.
 const LISTED_PAGES_MAX: usize = 32;
+
+/// The key that follows a page.
+struct PageEnd {
+    key: Bytes,
+    /// Its text as a bound of a range, even if the key is not UTF-8.
+    cursor: String,
+}
 
 /// The pages that were deleted.
 #[derive(Default)]
@@ -88,8 +96,7 @@ async fn delete_all(
             }
             progress.set(deletion.keys, output);
         }
-        // At most one page is left. Or the text of a key that is not UTF-8 precedes all keys, and
-        // would be the end of the first page forever.
+        // At most one page and one key are left.
         if deletion.keys == keys_before {
             break;
         }
@@ -101,12 +108,12 @@ async fn delete_all(
 }
 
 /// Returns the deletes of the pages with these `ends`. The first includes all keys before its page.
-fn to_txns(prefix: &str, ends: &[String]) -> Vec<Txn> {
+fn to_txns(prefix: &str, ends: &[PageEnd]) -> Vec<Txn> {
     let starts = std::iter::once(None).chain(ends.iter().map(Some));
     let pages = starts.zip(ends).map(|(start, end)| {
-        // The text of a key that is not UTF-8 may be out of order.
-        let start = start.filter(|start| *start < end).cloned();
-        let range = Range { prefix: Some(prefix.to_owned()), start, end: Some(end.clone()) };
+        // Writes between two lists can put their results out of order.
+        let start = start.filter(|start| start.key < end.key).map(|start| start.cursor.clone());
+        let range = Range { prefix: Some(prefix.to_owned()), start, end: Some(end.cursor.clone()) };
         Txn::unconditional([Op::DeleteRange(range)])
     });
     pages.collect()
@@ -117,12 +124,13 @@ async fn list_page_ends(
     client: &Client,
     first: &ListOptions,
     page_keys: usize,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<PageEnd>, Failure> {
     let mut ends = Vec::new();
     for pages in 1..=LISTED_PAGES_MAX {
         let list = ListOptions { offset: (pages * page_keys) as u64, ..first.clone() };
-        let Some(end) = client.kv_list(&list).await?.items.pop() else { break };
-        ends.push(end.key);
+        let mut page = client.kv_list_in_background(&list).await?;
+        let (Some(item), Some(cursor)) = (page.items.pop(), page.next) else { break };
+        ends.push(PageEnd { key: item.binary_key.unwrap_or_else(|| item.key.into()), cursor });
     }
     Ok(ends)
 }

@@ -24,6 +24,8 @@ pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
     HeaderName::from_static("hearth-idempotent-replay");
 /// Marks the response to a large transaction if the cluster also serves other requests.
 pub const HEARTH_BUSY: HeaderName = HeaderName::from_static("hearth-busy");
+/// Marks a list of keys as a part of whole-table work, so that the cluster stays idle.
+pub const HEARTH_BACKGROUND: HeaderName = HeaderName::from_static("hearth-background");
 /// Number of writes to a key since it was created, starting at 1.
 pub const HEARTH_VERSION: HeaderName = HeaderName::from_static("hearth-version");
 /// On 410 `compacted`: the oldest revision that can be read, or after which a watch can resume.

@@ -1,15 +1,11 @@
 //! `/v1/kv`: paginated listing of a range of keys, and deletion of keys by prefix.
 
-use std::borrow::Cow;
-
 use axum::Json;
-use axum::http::{HeaderMap, Uri};
+use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
-use base64::Engine;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use hearthdb_api::encoding::Base64;
-use hearthdb_api::headers::HEARTH_REVISION;
+use hearthdb_api::headers::{HEARTH_BACKGROUND, HEARTH_REVISION};
 use hearthdb_api::kv::{DeletePrefixResponse, KeyItem, KeyPage, PAGE_KEYS_MAX, PrefixItem};
 use hearthdb_model::limits::KEY_BYTES_MAX;
 use hearthdb_server::connections::parameters::{Parameters, invalid_parameter};
@@ -33,7 +29,7 @@ use crate::extract::consistency::{read_view, read_view_for_bulk_work};
 use crate::extract::encoding::ValueEncoding;
 #[cfg(test)]
 use crate::extract::range::RangeQuery;
-use crate::extract::range::Selection;
+use crate::extract::range::{Selection, parse_cursor, to_cursor};
 #[cfg(test)]
 use crate::extract::write::WriteHeaders;
 use crate::extract::write::WriteOptions;
@@ -45,9 +41,6 @@ use crate::response::{PAGE_BYTES_MAX, content_type, data_headers, json_string_by
 pub(super) const PAGE_PARAMETERS: [&str; 10] =
     ["prefix", "start", "end", "after", "offset", "limit", "values", "text", "reverse", "count"];
 pub(super) const LIMIT_DEFAULT: u64 = 100;
-/// In `next` and `after`, precedes the Base64 of a key that is not UTF-8. It is within the prefix
-/// of internal keys, so no client's key starts with it.
-const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
 /// Upper bounds on the JSON size of a page without its entries, of an item without its key, media
 /// type and value, and of a common prefix without its name.
 const PAGE_JSON_BYTES: usize = 112;
@@ -120,7 +113,8 @@ pub(crate) struct DeleteQuery {
     params(RangeQuery, ListQuery, ValueEncoding, RevisionQuery, ReadQuery),
     responses((status = 200, description = "A page of keys", body = KeyPage<'static>), ListErrors),
 ))]
-pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+pub async fn list(caller: Caller, head: RequestHead) -> Result<Response, Problem> {
+    let RequestHead { uri, headers, .. } = head;
     let own = ["delimiter", "revision", "at"];
     let known = [&PAGE_PARAMETERS[..], &own, &Consistency::PARAMETERS].concat();
     let params = Parameters::parse(&uri, &known)?;
@@ -138,8 +132,8 @@ pub async fn list(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let consistency = Consistency::from_parameters(&params)?;
     let store = caller.store().await?;
     let scan_permit = caller.admit_scan(request).await?;
-    // This is how a paged delete finds the ends of its pages.
-    let (mut view, headers) = if request.offset > 0 && request.limit == 1 && !request.count_values {
+    let is_background = headers.get(HEARTH_BACKGROUND).is_some_and(|value| value == "true");
+    let (mut view, headers) = if is_background {
         read_view_for_bulk_work(&caller, consistency, request.revision).await?
     } else {
         read_view(&caller, consistency, request.revision).await?
@@ -159,7 +153,7 @@ pub(super) fn parse_page(
 ) -> Result<(RangeRequest, ValueEncoding), Problem> {
     let encoding = ValueEncoding::from_parameters(params)?;
     let request = RangeRequest {
-        after: params.get("after").map(parse_cursor).transpose()?,
+        after: params.get("after").map(|after| parse_cursor("after", after)).transpose()?,
         offset: params.number("offset", 0, u64::MAX)?.unwrap_or(0),
         limit: params.limit(LIMIT_DEFAULT, PAGE_KEYS_MAX.into())?,
         bytes_max: PAGE_BYTES_MAX,
@@ -246,30 +240,6 @@ fn last_entry<'a>(request: &RangeRequest, page: &'a RangePage) -> Option<&'a Key
     let prefix = page.prefixes.last().map(|entry| &entry.prefix);
     let candidates = key.into_iter().chain(prefix);
     if request.reverse { candidates.min() } else { candidates.max() }
-}
-
-/// Returns the `next` that continues a listing after `key`.
-fn to_cursor(key: &Key) -> Cow<'_, str> {
-    match str::from_utf8(key) {
-        Ok(text) => text.into(),
-        Err(_) => {
-            let encoded = BASE64_URL_SAFE_NO_PAD.encode(key);
-            format!("{BINARY_CURSOR_PREFIX}{encoded}").into()
-        }
-    }
-}
-
-/// The inverse of [`to_cursor`].
-fn parse_cursor(after: &str) -> Result<Key, Problem> {
-    let Some(encoded) = after.strip_prefix(BINARY_CURSOR_PREFIX) else {
-        return Ok(after.into());
-    };
-    let key = BASE64_URL_SAFE_NO_PAD.decode(encoded).map_err(|error| {
-        invalid_parameter(format!(
-            "after: {after:?} is malformed ({error}). Pass the previous page's next unchanged"
-        ))
-    })?;
-    Ok(key.into())
 }
 
 /// Returns an upper bound on the page's size as JSON, plus the values to be read for it.

@@ -16,7 +16,7 @@ use hearthdb_state::command::key::INTERNAL_KEY_PREFIX;
 /// Returns the key in `/v1/kv/{*key}` or `/v1/history/{*key}`.
 pub fn key(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
     let key = decode("key", Code::InvalidKey, skip_segments(uri, 2))?;
-    check_key("key", Code::InvalidKey, &key).map(|()| key)
+    check_key("key", Code::InvalidKey, key.as_bytes()).map(|()| key)
 }
 
 /// Returns the name in `/age/{*name}`.
@@ -47,17 +47,17 @@ pub(crate) fn queried_index(uri: &Uri) -> Result<IndexDefinition, Problem> {
 /// Returns the prefix in `/v1/tables/{*table}`.
 pub(crate) fn table(uri: &Uri) -> Result<Cow<'_, str>, Problem> {
     let prefix = decode("table", Code::InvalidName, skip_segments(uri, 2))?;
-    check_key("table", Code::InvalidName, &prefix).map(|()| prefix)
+    check_key("table", Code::InvalidName, prefix.as_bytes()).map(|()| prefix)
 }
 
 /// Validates a key in a query or a body.
 pub(crate) fn validate_key(field: &str, key: String) -> Result<String, Problem> {
-    check_key(field, Code::InvalidKey, &key).map(|()| key)
+    check_key(field, Code::InvalidKey, key.as_bytes()).map(|()| key)
 }
 
 /// Validates a parameter that selects several keys: a prefix, or a bound of a range.
 pub(crate) fn validate_bound(parameter: &str, bound: String) -> Result<String, Problem> {
-    check_key(parameter, Code::InvalidParameter, &bound).map(|()| bound)
+    check_key(parameter, Code::InvalidParameter, bound.as_bytes()).map(|()| bound)
 }
 
 /// Validates that a name is 1 to [`NAME_BYTES_MAX`] bytes long.
@@ -93,13 +93,13 @@ fn decode<'a>(field: &str, code: Code, encoded: &'a str) -> Result<Cow<'a, str>,
 }
 
 /// Fails if `key` is too long, or with `if_reserved` if it overlaps the internal keys.
-fn check_key(field: &str, if_reserved: Code, key: &str) -> Result<(), Problem> {
+pub(super) fn check_key(field: &str, if_reserved: Code, key: &[u8]) -> Result<(), Problem> {
     if key.len() > KEY_BYTES_MAX {
         let detail = format!("{field}: {} bytes; the limit is {KEY_BYTES_MAX}", key.len());
         return Err(Problem::new(Code::KeyTooLong, detail));
     }
-    let selects_internal_keys = !key.is_empty() && INTERNAL_KEY_PREFIX.starts_with(key);
-    if selects_internal_keys || key.starts_with(INTERNAL_KEY_PREFIX) {
+    let internal = INTERNAL_KEY_PREFIX.as_bytes();
+    if !key.is_empty() && internal.starts_with(key) || key.starts_with(internal) {
         let detail = format!(
             "{field}: keys that start with {INTERNAL_KEY_PREFIX:?} are reserved for internal use"
         );

@@ -1,12 +1,20 @@
 //! Parses the keys that a list or a watch selects: a prefix, a single key or a range.
 
+use std::borrow::Cow;
+
 use axum::http::Uri;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use hearthdb_model::limits::KEY_BYTES_MAX;
 use hearthdb_server::connections::parameters::{first_value, invalid_parameter};
-use hearthdb_server::request::problem::Problem;
+use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_state::command::key::{Key, KeyRange};
 
-use crate::extract::path::{validate_bound, validate_key};
+use crate::extract::path::{check_key, validate_bound, validate_key};
+
+/// In `next`, `after`, `start` and `end`, precedes the Base64 of a key that is not UTF-8. It is within the
+/// prefix of internal keys, so no client's key starts with it.
+const BINARY_CURSOR_PREFIX: &str = "\0hearth/base64/";
 
 /// OpenAPI description of the parameters that [`Selection::from_query`] parses, except `key`.
 #[cfg(test)]
@@ -56,26 +64,56 @@ impl Selection {
     }
 }
 
-/// Returns the keys that have `prefix`, from `start` up to but excluding `end`.
+/// Returns the keys that have `prefix`, from `start` up to but excluding `end`. Each bound may be a cursor.
 pub(crate) fn parse_range(
     prefix: Option<String>,
     start: Option<String>,
     end: Option<String>,
 ) -> Result<KeyRange, Problem> {
-    let bound = |name, text: String| match text.strip_suffix('\0') {
-        // The successor of the longest key.
-        Some(key) if key.len() == KEY_BYTES_MAX => validate_bound(name, key.into()).map(|_| text),
-        _ => validate_bound(name, text),
+    let bound = |name, text: &str| {
+        let bound = parse_cursor(name, text)?;
+        // The successor of the longest key is a valid bound.
+        let key = bound.strip_suffix(b"\0").filter(|key| key.len() == KEY_BYTES_MAX);
+        check_key(name, Code::InvalidParameter, key.unwrap_or(&bound))?;
+        Ok::<_, Problem>(bound)
     };
     let prefix = KeyRange::prefix(validate_bound("prefix", prefix.unwrap_or_default())?);
-    let start = bound("start", start.unwrap_or_default())?;
-    match end.map(|end| bound("end", end)).transpose()? {
-        Some(end) if end.is_empty() => Err(invalid_parameter("end: must not be empty")),
-        Some(end) if start > end => {
+    let start = start.unwrap_or_default();
+    let bounds = KeyRange {
+        start: bound("start", &start)?,
+        end: end.as_deref().map(|end| bound("end", end)).transpose()?,
+    };
+    match (&bounds.end, end) {
+        (Some(key), _) if key.is_empty() => Err(invalid_parameter("end: must not be empty")),
+        (Some(key), Some(end)) if bounds.start > *key => {
             Err(invalid_parameter(format!("start: {start:?} sorts after end ({end:?}). Swap them")))
         }
-        end => Ok(prefix.intersect(&KeyRange { start: start.into(), end: end.map(Key::from) })),
+        _ => Ok(prefix.intersect(&bounds)),
     }
+}
+
+/// Returns the `next` that continues a listing after `key`.
+pub(crate) fn to_cursor(key: &Key) -> Cow<'_, str> {
+    match str::from_utf8(key) {
+        Ok(text) => text.into(),
+        Err(_) => {
+            let encoded = BASE64_URL_SAFE_NO_PAD.encode(key);
+            format!("{BINARY_CURSOR_PREFIX}{encoded}").into()
+        }
+    }
+}
+
+/// The inverse of [`to_cursor`].
+pub(crate) fn parse_cursor(parameter: &str, cursor: &str) -> Result<Key, Problem> {
+    let Some(encoded) = cursor.strip_prefix(BINARY_CURSOR_PREFIX) else {
+        return Ok(cursor.into());
+    };
+    let key = BASE64_URL_SAFE_NO_PAD.decode(encoded).map_err(|error| {
+        invalid_parameter(format!(
+            "{parameter}: {cursor:?} is malformed ({error}). Pass the previous page's next unchanged"
+        ))
+    })?;
+    Ok(key.into())
 }
 
 /// Like [`parse_range`], for the positions of an index. Any text is a valid bound.

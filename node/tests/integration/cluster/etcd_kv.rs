@@ -160,6 +160,28 @@ async fn http_api_identifies_binary_keys_exactly() {
 }
 
 #[tokio::test]
+async fn paged_delete_pages_binary_keys() {
+    let (cluster, clients) = start_etcd(1).await;
+    let http = &cluster.node(0).client;
+    // As text, all of these keys would precede the first of them.
+    let keys = (0..2500_u16).map(|i| [&b"p/\xff"[..], &i.to_be_bytes()].concat());
+    for chunk in Vec::from_iter(keys.chain([b"q".to_vec()])).chunks(125) {
+        let puts = chunk.iter().map(|key| TxnRequestOp::Put(put(key, b"")));
+        clients[0].txn(txn(puts)).await.unwrap();
+    }
+    let revision = http.revision().await.unwrap();
+
+    let delete = hearth(&cluster, "kv delete --prefix p/ --paged --yes");
+    let left = http.get_json("v1/kv?count=true").await.unwrap();
+    assert!(left["count"] == 1 && left["items"][0]["key"] == "q", "{}", delete.stderr);
+    assert!(http.revision().await.unwrap() >= revision + 3);
+
+    // The Base64 of "\0hearth/".
+    let internal = format!("GET /v1/kv?start={}", encode("\0hearth/base64/AGhlYXJ0aC8"));
+    assert!(http.send(&internal, &[], "").await.text().contains("reserved"));
+}
+
+#[tokio::test]
 async fn follower_applies_a_write_before_it_responds() {
     let (mut cluster, clients) = start_etcd(3).await;
     let client = &clients[leader_and_followers(&mut cluster).await[1]];

@@ -1,10 +1,11 @@
 //! ETags, page cursors, event IDs and idempotency keys from one node are valid on the others. The
 //! transcripts of the node cover each request on its own.
 
+use anyhow::ensure;
 use hearthdb_testkit::Options;
 use serde_json::json;
 
-use crate::fixture::{assert_error, next_event, start_cluster};
+use crate::fixture::{assert_error, next_event, start_cluster, wait_for};
 
 #[tokio::test]
 async fn nodes_share_etags_pages_and_idempotency_keys() {
@@ -98,5 +99,23 @@ async fn watch_resumes_on_any_node_after_any_event() {
         let is_created = data["created"] == true;
         assert_eq!(&json!([data["revision"], event.kind, data["key"], is_created]), expected);
         last_id = event.id;
+    }
+}
+
+#[tokio::test]
+async fn only_a_background_list_leaves_the_cluster_idle() {
+    let cluster = start_cluster(Options::stable_leader()).await;
+    let client = cluster.node(0).client.patient();
+    let puts = (0..200).map(|i| json!({"op": "put", "key": format!("k{i}"), "text": ""}));
+    let bulk_write = json!({"then": Vec::from_iter(puts)});
+
+    for (headers, busy) in [(&[("hearth-background", "true")][..], ""), (&[], "true")] {
+        wait_for("the bulk write reports the load", async || {
+            assert_eq!(client.send("GET /v1/kv?offset=1&limit=1", headers, "").await.status, 200);
+            let reply = client.send("POST /v1/txn", &[], &bulk_write).await;
+            ensure!(reply.status == 200 && reply.header("hearth-busy") == busy, "{reply}");
+            Ok(())
+        })
+        .await;
     }
 }
