@@ -67,6 +67,15 @@ const SINCE_0_7_0: &[Row] = &[(
     Some((9, 3)),
 )];
 
+/// A job records the progress of its `for_each` and `delete`.
+const SINCE_0_8_0: &[Row] = &[(
+    "retrying/00000000000000000002/019b0000-0000-7000-8000-00000000000a",
+    r#"{"attempts":1,"changes":{"build":7,"calls":[[{"list":1,"call":2,"site":3},{"done":40}],
+        [{"list":4,"call":null,"site":null},{"at":{"rows":5,"after":"a","last":"z","window":["a","z"]}}]
+        ]},"payload":10}"#,
+    Some((10, 2)),
+)];
+
 async fn run_jobs_of(release: &str, rows: &[Row]) {
     let directory = tempfile::tempdir().unwrap();
     let archive = format!("{FIXTURES}/{release}/data.tar.gz");
@@ -117,4 +126,9 @@ async fn jobs_of_0_6_0_run() {
 #[tokio::test]
 async fn jobs_of_0_7_0_run() {
     run_jobs_of("0.7.0", &[SINCE_0_5_0, SINCE_0_6_0, SINCE_0_7_0].concat()).await;
+}
+
+#[tokio::test]
+async fn jobs_of_0_8_0_run() {
+    run_jobs_of("0.8.0", &[SINCE_0_5_0, SINCE_0_6_0, SINCE_0_7_0, SINCE_0_8_0].concat()).await;
 }
