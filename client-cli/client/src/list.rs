@@ -146,6 +146,7 @@ impl Client {
 
     /// Like [`Client::kv_list`], for a step of whole-table work. It does not count as a client's read,
     /// so the cluster stays idle.
+    #[doc(hidden)]
     pub async fn kv_list_in_background(&self, list: &ListOptions) -> Result<Page, Error> {
         let call = Call::get(RequestKind::Read, list.path("/v1/kv"));
         let response = self.call(call.header(HEARTH_BACKGROUND, "true")?).await?;

@@ -1,6 +1,5 @@
 //! Deletes a prefix of any size.
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use hearth_client::client::Client;
 use hearth_client::idempotency::IdempotencyKey;
@@ -18,13 +17,6 @@ use super::text::format_count;
 /// Number of pages whose ends are listed together. A list makes the node take a view of its state, and
 /// the next delete then copies every tree node that it changes.
 const LISTED_PAGES_MAX: usize = 32;
-
-/// The key that follows a page.
-struct PageEnd {
-    key: Bytes,
-    /// Its text as a bound of a range, even if the key is not UTF-8.
-    cursor: String,
-}
 
 /// The pages that were deleted.
 #[derive(Default)]
@@ -108,29 +100,29 @@ async fn delete_all(
 }
 
 /// Returns the deletes of the pages with these `ends`. The first includes all keys before its page.
-fn to_txns(prefix: &str, ends: &[PageEnd]) -> Vec<Txn> {
+fn to_txns(prefix: &str, ends: &[String]) -> Vec<Txn> {
     let starts = std::iter::once(None).chain(ends.iter().map(Some));
     let pages = starts.zip(ends).map(|(start, end)| {
-        // Writes between two lists can put their results out of order.
-        let start = start.filter(|start| start.key < end.key).map(|start| start.cursor.clone());
-        let range = Range { prefix: Some(prefix.to_owned()), start, end: Some(end.cursor.clone()) };
+        let (start, end) = (start.cloned(), Some(end.clone()));
+        let range = Range { prefix: Some(prefix.to_owned()), start, end };
         Txn::unconditional([Op::DeleteRange(range)])
     });
     pages.collect()
 }
 
-/// Returns the key that follows each of the first full pages.
+/// Returns the key that follows each of the first full pages, as a cursor, because a key need not be UTF-8.
 async fn list_page_ends(
     client: &Client,
     first: &ListOptions,
     page_keys: usize,
-) -> Result<Vec<PageEnd>, Failure> {
+) -> Result<Vec<String>, Failure> {
     let mut ends = Vec::new();
-    for pages in 1..=LISTED_PAGES_MAX {
-        let list = ListOptions { offset: (pages * page_keys) as u64, ..first.clone() };
-        let mut page = client.kv_list_in_background(&list).await?;
-        let (Some(item), Some(cursor)) = (page.items.pop(), page.next) else { break };
-        ends.push(PageEnd { key: item.binary_key.unwrap_or_else(|| item.key.into()), cursor });
+    while ends.len() < LISTED_PAGES_MAX {
+        let after = ends.last().cloned();
+        let offset = page_keys as u64 - u64::from(after.is_some());
+        let list = ListOptions { after, offset, ..first.clone() };
+        let Some(end) = client.kv_list_in_background(&list).await?.next else { break };
+        ends.push(end);
     }
     Ok(ends)
 }
