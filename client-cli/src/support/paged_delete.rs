@@ -46,13 +46,15 @@ pub(crate) async fn delete_in_pages(
 ) -> Result<Deletion, Failure> {
     let first =
         ListOptions { prefix: prefix.to_owned(), page_keys_max: Some(1), ..ListOptions::default() };
-    let total = client.kv_list(&ListOptions { count: true, ..first.clone() }).await?.count;
-    let progress = Progress::new(total.unwrap_or_default(), "keys deleted");
+    let start = client.kv_list(&ListOptions { count: true, ..first.clone() }).await?;
+    let progress = Progress::new(start.count.unwrap_or_default(), "keys deleted");
     let mut deletion = Deletion::default();
     delete_all(client, &first, &mut deletion, progress, output).await.inspect_err(|_| {
         output.note(&format!(
-            "the delete is incomplete, after at least {}. To continue it, repeat the command",
-            format_count(deletion.keys, "key")
+            "the delete is incomplete, after at least {}. To continue it, repeat the command. \
+             To undo this part too, give `hearth kv revert` --to {}",
+            format_count(deletion.keys, "key"),
+            start.revision
         ));
     })?;
     Ok(deletion)

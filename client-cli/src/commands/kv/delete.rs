@@ -123,7 +123,11 @@ impl Delete {
             output.flush()?;
             let period = format!("--to {} --until {revision}", first_revision.saturating_sub(1));
             let command = next_command("hearth kv revert", &[prefix], &period);
-            output.note(&format!("to undo this delete: {command}"));
+            let others = match first_revision == revision {
+                true => "",
+                false => ", and any other writes under the prefix while it ran",
+            };
+            output.note(&format!("to undo this delete{others}: {command}"));
         }
         Ok(())
     }

@@ -175,6 +175,7 @@ async fn paged_delete_pages_binary_keys() {
     let left = http.get_json("v1/kv?count=true").await.unwrap();
     assert!(left["count"] == 1 && left["items"][0]["key"] == "q", "{}", delete.stderr);
     assert!(http.revision().await.unwrap() >= revision + 3);
+    assert!(delete.stderr.contains("any other writes under the prefix"), "{}", delete.stderr);
 
     // The Base64 of "\0hearth/".
     let internal = format!("GET /v1/kv?start={}", encode("\0hearth/base64/AGhlYXJ0aC8"));
