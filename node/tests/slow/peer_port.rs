@@ -58,7 +58,7 @@ async fn rejects_outdated_peer_and_names_the_remedy() {
         let rejection =
             PeerConnection::handshake(stream, &handshake, &[]).await.unwrap_err().to_string();
         assert!(
-            rejection.as_bytes().ends_with(&[1, 0, 0, 0, 16, 0, VERSION, 0]),
+            rejection.as_bytes().ends_with(&[1, 0, 0, 0, 17, 0, VERSION, 0]),
             "{channel:?}: {rejection:?}"
         );
     }

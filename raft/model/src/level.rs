@@ -28,10 +28,13 @@ pub const LEVEL_12: u16 = 12;
 /// indexes at once.
 pub const LEVEL_13: u16 = 13;
 
+/// Adds the progress of a job's named bulk calls.
+pub const LEVEL_14: u16 = 14;
+
 /// The oldest level at which this build serves. The leader raises an older cluster to it without being
 /// asked, so it must never exceed [`LEVEL_12`]. A log may begin at a lower level, so the state machine
 /// still applies the entries of every level.
 pub const LEVEL_OLDEST: u16 = LEVEL_11;
 
 /// The newest level that this build supports.
-pub const LEVEL_LATEST: u16 = LEVEL_13;
+pub const LEVEL_LATEST: u16 = LEVEL_14;

@@ -87,10 +87,9 @@ impl LeaderRouter {
             return self.proposer.propose_until(command, deadline).await;
         };
         let link = self.peers.link(Channel::Forward, id, &member.peer);
-        let request = RequestV1::Write { command: command.bytes() };
         let timeout = deadline.saturating_duration_since(Instant::now());
         let response = match traces::current() {
-            None => link.call(&request, timeout).await,
+            None => link.call(&RequestV1::Write { command: command.bytes() }, timeout).await,
             Some(parent) => {
                 let span = tracing::info_span!(
                     target: traces::TARGET,
@@ -103,10 +102,7 @@ impl LeaderRouter {
                 let call = async {
                     let (command, state) = (command.bytes(), state.as_str());
                     let traced = RequestV1::WriteTracedV2 { command, trace_id, span_id, state };
-                    match link.call(&traced, timeout).await {
-                        Err(CallError::UnsupportedByPeer(_)) => link.call(&request, timeout).await,
-                        response => response,
-                    }
+                    link.call(&traced, timeout).await
                 };
                 // Boxed, so that it does not enlarge the future of untraced writes.
                 Box::pin(call.instrument(span)).await

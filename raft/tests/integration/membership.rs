@@ -134,7 +134,7 @@ async fn grows_to_three_nodes_and_shrinks_to_one() {
     let disks = ["n1", "n2", "n3"].map(NodeDir::new);
     let (n1, n1_address) = disks[0].bootstrap().await;
     put(&n1, "before").await;
-    assert_eq!(n1.cluster_status().await.feature_level, 13);
+    assert_eq!(n1.cluster_status().await.feature_level, 14);
     let (n2, n2_address) = disks[1].join(&n1_address).await;
     assert!(has_key(&n2, "before").await);
     assert_eq!(voters(&n1).await, ["n1"], "two voters are less available than one");

@@ -13,7 +13,7 @@ use crate::http::Client;
 /// The golden encoding of every message, one per line as `kind name: hexadecimal`.
 const GOLDEN_RECORDS: &str = include_str!("../../../raft/testing/golden/peer.txt");
 /// The peer protocol version that this module speaks.
-pub const VERSION: u8 = 17;
+pub const VERSION: u8 = 18;
 /// The feature level that this module claims to support.
 const FEATURE_LEVEL: u8 = 9;
 /// Timeout for the handshake.

@@ -121,8 +121,8 @@ fn role_and_upgrade_cases() -> Cases {
             &format!("the cluster is already at the latest feature level, {level}"),
         )
     };
-    let with_next_level = |levels: [Option<u16>; 3]| status_reply(12, &levels, "host");
-    let with_old_leader = || vec![with_next_level([Some(12), Some(13), Some(13)]), latest(12)];
+    let with_next_level = |levels: [Option<u16>; 3]| status_reply(13, &levels, "host");
+    let with_old_leader = || vec![with_next_level([Some(13), Some(14), Some(14)]), latest(13)];
     vec![
         ("promote n3 --yes", vec![change_reply("promote n3", &learner, &THREE)]),
         (
@@ -142,11 +142,11 @@ fn role_and_upgrade_cases() -> Cases {
             "update-address n3 --peer host9:7080 --yes",
             vec![change_reply("update the address of n3", &THREE, &THREE)],
         ),
-        ("upgrade", vec![with_next_level([Some(13); 3]), upgraded.clone()]),
-        ("upgrade", vec![with_next_level([Some(13), Some(12), None]), outdated]),
-        ("upgrade -o json", vec![status_reply(13, &[Some(13)], "host"), latest(13)]),
-        ("upgrade --commit --yes", vec![with_next_level([Some(13); 3]), upgraded]),
-        ("upgrade --commit --yes", vec![status_reply(13, &[Some(13); 3], "host"), latest(13)]),
+        ("upgrade", vec![with_next_level([Some(14); 3]), upgraded.clone()]),
+        ("upgrade", vec![with_next_level([Some(14), Some(13), None]), outdated]),
+        ("upgrade -o json", vec![status_reply(14, &[Some(14)], "host"), latest(14)]),
+        ("upgrade --commit --yes", vec![with_next_level([Some(14); 3]), upgraded]),
+        ("upgrade --commit --yes", vec![status_reply(14, &[Some(14); 3], "host"), latest(14)]),
         ("upgrade", with_old_leader()),
         ("upgrade --commit --yes", with_old_leader()),
     ]

@@ -12,7 +12,7 @@ fn next_change(view: &MembershipView, dead: &[u64]) -> Option<(String, Members)>
 
 #[test]
 fn raises_an_old_cluster_as_far_as_necessary_once_every_member_is_new() {
-    for level in 7..=13 {
+    for level in 7..=14 {
         let mut view = make_view(4, 3, &[]);
         view.members.all.values_mut().for_each(|member| member.level = level);
         let next_level = |view: &_| next_change(view, &[]).map(|(_, next)| feature_level(&next));

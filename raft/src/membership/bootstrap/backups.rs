@@ -10,14 +10,10 @@ use hearthdb_storage::disk::data_dir::BootstrapRequest;
 use crate::membership::bootstrap::{EmptyNode, PeerStatus};
 use crate::transport::rpc::message::BootstrapResponseV1;
 
-/// The first protocol version with [`BootstrapResponseV1::EmptyWithBackups`].
-const BACKUPS_VERSION_MIN: u16 = 17;
-
 impl EmptyNode {
-    /// Returns this node's status for a caller with the same member list and protocol `version`.
-    pub(super) fn empty_status(&self, version: u16) -> BootstrapResponseV1 {
-        let has_backups = self.policy.backups.is_some() || self.policy.expects_restore;
-        if has_backups && version >= BACKUPS_VERSION_MIN {
+    /// Returns this node's status for a caller with the same member list.
+    pub(super) fn empty_status(&self) -> BootstrapResponseV1 {
+        if self.policy.backups.is_some() || self.policy.expects_restore {
             BootstrapResponseV1::EmptyWithBackups
         } else {
             BootstrapResponseV1::Empty

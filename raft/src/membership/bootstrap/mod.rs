@@ -453,7 +453,7 @@ impl EmptyNode {
 
     async fn handle_connection(&self, stream: TcpStream) -> io::Result<()> {
         let local = LocalIdentity { cluster_id: 0, node_id: 0, name: self.name() };
-        let Some(InboundConnection { handshake, mut reader, mut writer, .. }) =
+        let Some(InboundConnection { mut reader, mut writer, .. }) =
             accept_handshake(stream, &local, &self.client.registry).await?
         else {
             return Ok(());
@@ -468,9 +468,7 @@ impl EmptyNode {
         };
         let response = match self.fence.lock().try_deny() {
             Err(cluster_id) => BootstrapResponseV1::Member { cluster_id },
-            Ok(()) if request.members == members_to_wire(&self.members) => {
-                self.empty_status(handshake.negotiated_version())
-            }
+            Ok(()) if request.members == members_to_wire(&self.members) => self.empty_status(),
             Ok(()) => BootstrapResponseV1::ListMismatch(format_members(&self.members)),
         };
         writer

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use hearthdb_state::command::level::{LEVEL_12, LEVEL_13};
+use hearthdb_state::command::level::{LEVEL_13, LEVEL_14};
 use hearthdb_state::types::member::Member;
 use hearthdb_state::types::membership_codec::MemberAddressV1;
 use hearthdb_storage::disk::data_dir::DataDirError;
@@ -85,8 +85,8 @@ pub(crate) fn assign_ids(
 /// unsupported version. Each new level needs a new protocol version and a match arm here.
 pub(crate) fn feature_level_for_version(version: u16) -> u16 {
     match version {
-        17.. => LEVEL_13,
-        16 => LEVEL_12,
+        18.. => LEVEL_14,
+        17 => LEVEL_13,
         _ => 0,
     }
 }

@@ -103,7 +103,7 @@ fn plans_or_rejects_voter_changes() {
         (
             make_view(3, 3, &[]),
             Change::Upgrade,
-            "the cluster is already at the latest feature level, 13",
+            "the cluster is already at the latest feature level, 14",
         ),
     ];
     for (view, change, expected) in cases {

@@ -24,7 +24,6 @@ use crate::store::leadership_transfer::LeadershipTransfer;
 use crate::store::status::StatusReporter;
 use crate::transport::handshake::message::Channel;
 use crate::transport::peers::Peers;
-use crate::transport::rpc::link::CallError;
 use crate::transport::rpc::message::{CapacityV2, RequestV1, ResponseV1};
 
 /// Interval between checks, and between the reports of a member while entries are applied.
@@ -102,15 +101,8 @@ impl CapacityMonitor {
 
     async fn request_report(&self, id: u64, member: Member) -> (u64, Option<CapacityV2>) {
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        let mut response = link.call(&RequestV1::CapacityV2, REPORT_TIMEOUT).await;
-        if matches!(response, Err(CallError::UnsupportedByPeer(_))) {
-            response = link.call(&RequestV1::Capacity, REPORT_TIMEOUT).await;
-        }
-        let report = match response {
+        let report = match link.call(&RequestV1::CapacityV2, REPORT_TIMEOUT).await {
             Ok(ResponseV1::CapacityV2(report)) => Some(report),
-            Ok(ResponseV1::Capacity(capacity)) => {
-                Some(CapacityV2 { capacity, is_short_of_memory: false })
-            }
             response => {
                 tracing::debug!(%member, ?response, "failed to get a capacity report");
                 None

@@ -21,9 +21,9 @@ use serde::{Deserialize, Serialize};
 use crate::transport::frame::FRAME_BYTES_MAX;
 
 /// The oldest supported peer protocol version, which is that of the previous release.
-pub(crate) const PROTOCOL_VERSION_MIN: u16 = 16;
+pub(crate) const PROTOCOL_VERSION_MIN: u16 = 17;
 /// Peer protocol versions that this build supports.
-pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=17;
+pub(crate) const PROTOCOL_VERSIONS: std::ops::RangeInclusive<u16> = PROTOCOL_VERSION_MIN..=18;
 
 /// Time after which a connection is closed if the handshake or its response has not arrived.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -340,17 +340,17 @@ mod tests {
             version_max,
             ..append(7, "n1", 2)
         };
-        let unsupported = Rejected(Version { supported_min: 16, supported_max: 17 });
+        let unsupported = Rejected(Version { supported_min: 17, supported_max: 18 });
         let not_hearth = HandshakeV1 { magic: *b"GET / HT", ..append(7, "n1", 2) };
         let name = || "n2".to_owned();
         for (handshake, expected) in [
-            (append(7, "n1", 2), Accepted { version: 17 }),
-            // Releases 0.7.0 and 0.6.0.
-            (versions(14, 16), Accepted { version: 16 }),
-            (versions(13, 14), unsupported.clone()),
-            (versions(10, 18), Accepted { version: 17 }),
+            (append(7, "n1", 2), Accepted { version: 18 }),
+            // Releases 0.8.0 and 0.7.0.
+            (versions(16, 17), Accepted { version: 17 }),
+            (versions(14, 16), unsupported.clone()),
+            (versions(10, 19), Accepted { version: 18 }),
             (versions(12, 13), unsupported.clone()),
-            (versions(18, 18), unsupported.clone()),
+            (versions(19, 19), unsupported.clone()),
             (versions(2, 9), unsupported),
             (append(8, "n1", 2), Rejected(ClusterMismatch)),
             (append(7, "n1", 3), Rejected(NodeMismatch { name: name(), id: 2 })),
@@ -363,7 +363,7 @@ mod tests {
 
         // An empty node accepts only the bootstrap channel.
         let bootstrap = HandshakeV1::new(Channel::Bootstrap, 0, 1, "n1", 0);
-        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 17 });
+        assert_eq!(bootstrap.validate(&local(0, 0)), Accepted { version: 18 });
         assert_eq!(append(7, "n1", 2).validate(&local(0, 0)), Rejected(EmptyNode { name: name() }));
     }
 
