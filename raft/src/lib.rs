@@ -17,6 +17,7 @@
 //! | `consensus` | the openraft adapters, proposal batching and the read index |
 //! | `membership` | bootstrap, join, reconfiguration and autopilot |
 //! | `policy_follower` | the access policy on a node that is not a member |
+//! | `uplink` | the admin requests between such a node and the members |
 //! | `store` | the [`RaftStore`] facade, its RPC server and its background tasks |
 //! | `recovery` | offline restore, recovery from a survivor, and rejoin |
 //!
@@ -67,6 +68,7 @@ mod store;
 #[path = "../testing/mod.rs"]
 mod testing;
 mod transport;
+mod uplink;
 
 pub use clock::anchor::DOWNTIME_MAX;
 pub use clock::shift::ClockShift;
@@ -96,5 +98,8 @@ pub use store::status::{
 };
 pub use store::verification::verdict::{Finding, Verification, VerifiedMember};
 pub use transport::handshake::message::HandshakeRejection;
+pub use transport::rpc::admin::AdminDispatcher;
+pub use transport::rpc::attached::AttachedNode;
 pub use transport::rpc::topic::{Encoding, Topic};
 pub use transport::socket::tls::{PeerCredentials, PeerSecurity, SECRET_CHARS_MIN};
+pub use uplink::Uplink;

@@ -66,6 +66,7 @@ struct Snapshot {
     view: View,
     clock_ms: u64,
     received_at: Instant,
+    peers: Vec<String>,
 }
 
 impl PolicyFollower {
@@ -137,6 +138,13 @@ impl PolicyFollower {
             let elapsed_ms = u64::try_from(it.received_at.elapsed().as_millis());
             it.clock_ms.saturating_add(elapsed_ms.unwrap_or(u64::MAX))
         })
+    }
+
+    /// Returns the last known peer addresses of the members.
+    pub fn member_addresses(&self) -> Vec<String> {
+        let mut peers = self.shared.latest.load().as_ref().map_or_default(|it| it.peers.clone());
+        peers.retain(|address| !address.is_empty());
+        peers
     }
 
     /// Returns the reason why this node should receive no requests. An outage is not one.
@@ -230,7 +238,7 @@ impl Poller {
         };
         shared.policy.store(Arc::clone(&view.policy));
         let received_at = Instant::now();
-        let snapshot = Snapshot { cluster_id, digest, view, clock_ms, received_at };
+        let snapshot = Snapshot { cluster_id, digest, view, clock_ms, received_at, peers };
         shared.latest.store(Some(Arc::new(snapshot)));
         shared.changes.send_if_modified(|()| has_changed);
         *shared.unready_reason.lock() = None;

@@ -6,6 +6,7 @@ pub use hearthdb_api::cluster::{
 };
 pub use hearthdb_api::membership::MemberRole as Role;
 pub use hearthdb_api::search::{SearchIndexState, SearchIndexStatus};
+pub use hearthdb_api::service::{BUNDLED_PROGRAM, ComputeNode, RequestFailure, ServiceStatus};
 pub use hearthdb_api::tables::{RowFailure, TableScan, TableScanState};
 
 use crate::client::Client;

@@ -27,7 +27,8 @@ use crate::support::warning::Warning;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "With the default endpoints, those without a node are left out, and the \
     members that the cluster reports as unhealthy are listed by name instead.\n\
-    With the read role, further lines name paused queues, queues whose due jobs have no worker, and \
+    With the read role, further lines name the requests that failed in the last minute, nodes that \
+    lack the cluster's local program, paused queues, queues whose due jobs have no worker, and \
     other members whose application is not ready. They do not change the exit code.\n\
     With -o json: \
     [{\"endpoint\",\"healthy\",\"cluster_id\",\"took_ms\",\"failing\":[{\"name\",\"reason\"}],\
@@ -152,16 +153,21 @@ async fn fetch_statuses(client: &Client, results: &[EndpointHealth]) -> Vec<Opti
     join_all(statuses).await
 }
 
-/// Adds the warnings about queues, and about the members that have no failed probe of their own.
+/// Adds the warnings about queues and requests, and about the members that have no failed probe of their own.
 fn add_warnings(statuses: &[Option<ClusterStatus>], results: &mut [EndpointHealth]) {
     let failed = statuses.iter().zip(&*results).filter(|(_, result)| !result.healthy);
     let failed = Vec::from_iter(failed.filter_map(|(status, _)| Some(&status.as_ref()?.node)));
+    // The counts differ between two responses, so the one that covers most nodes is taken for all.
+    let current = statuses.iter().flatten().filter(|it| it.removed.is_none());
+    let of_service =
+        current.max_by_key(|it| it.services().count()).map_or_default(Warning::of_service);
     for (result, status) in results.iter_mut().zip(statuses) {
         // A removed node's information is stale.
         let Some(cluster) = status.as_ref().filter(|it| it.removed.is_none()) else { continue };
         let others = cluster.members.iter().filter(|member| !failed.contains(&&member.name));
         result.warnings.extend(others.filter_map(Warning::of_member));
         result.warnings.extend(Warning::of_queues(cluster));
+        result.warnings.extend(of_service.iter().cloned());
     }
 }
 

@@ -1,14 +1,21 @@
 //! The conditions of an application that need an operator, although the cluster is available. They
 //! never change an exit code, because rolling restarts wait on those.
 
-use hearth_client::cluster::{ClusterStatus, Member, QueueStatus};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use hearth_client::cluster::{ClusterStatus, Member, QueueStatus, RequestFailure};
+use hearthdb_model::terminal::shell_flag;
 
 use crate::support::failure::Failure;
 use crate::support::next_command::next_command;
 use crate::support::output::{Output, YELLOW};
 
+/// Maximum number of kinds of failed request that get a line.
+const FAILURE_LINES_MAX: usize = 5;
+
 /// A line such as `QUEUE mail IS PAUSED: none of its jobs starts`.
-#[derive(PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Warning {
     heading: String,
     text: String,
@@ -31,6 +38,51 @@ impl Warning {
         };
         warnings.extend(queues.filter(|queue| lacks_worker(queue)).map(Self::no_worker));
         warnings
+    }
+
+    /// Names the nodes that refuse to run their program, and the requests that failed in the last minute.
+    pub(crate) fn of_service(cluster: &ClusterStatus) -> Vec<Self> {
+        let mut warnings = Vec::new();
+        let mut kinds = BTreeMap::<_, Vec<_>>::new();
+        for (node, service) in cluster.services() {
+            if let Some(text) = service.program_error.clone() {
+                warnings.push(Self { heading: format!("{node} LACKS THE LOCAL PROGRAM"), text });
+            }
+            for it in service.failures.iter().filter(|it| it.last_minute > 0) {
+                kinds.entry((&it.route, it.status, &it.code)).or_default().push((node, it));
+            }
+        }
+        let mut kinds = Vec::from_iter(kinds.into_values());
+        kinds.sort_by_key(|nodes| Reverse(count_failures(nodes)));
+        let shown = kinds.iter().take(FAILURE_LINES_MAX);
+        warnings.extend(shown.filter_map(|nodes| Self::failing(nodes)));
+        if kinds.len() > FAILURE_LINES_MAX {
+            let more = kinds.len() - FAILURE_LINES_MAX;
+            warnings.push(Self {
+                heading: "MORE REQUESTS ARE FAILING".to_owned(),
+                text: format!("`hearth status -o json` lists {more} more kinds"),
+            });
+        }
+        warnings
+    }
+
+    /// Describes one kind of failure, given the report of each node that has it.
+    fn failing(nodes: &[(&str, &RequestFailure)]) -> Option<Self> {
+        let (_, latest) = nodes.iter().max_by_key(|(_, failure)| &failure.time)?;
+        let RequestFailure { route, status, code, request_id, error, .. } = latest;
+        let names = Vec::from_iter(nodes.iter().map(|(name, _)| *name)).join(", ");
+        let code = code.as_ref().map_or_default(|code| format!(" {code}"));
+        let count = count_failures(nodes);
+        let mut text =
+            format!("{count} to {route} got {status}{code} in the last minute, on {names}");
+        if let Some(error) = error.as_ref().filter(|error| !error.is_empty()) {
+            text += &format!(": {error}");
+        }
+        if let Some(id) = request_id {
+            let command = next_command("hearth logs", &[], &shell_flag("--request-id", id));
+            text += &format!(". See `{command}`");
+        }
+        Some(Self { heading: "REQUESTS ARE FAILING".to_owned(), text })
     }
 
     fn all_paused(queues: &[QueueStatus]) -> Self {
@@ -70,6 +122,10 @@ impl serde::Serialize for Warning {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(&format_args!("{}: {}", self.heading, self.text))
     }
+}
+
+fn count_failures(nodes: &[(&str, &RequestFailure)]) -> u64 {
+    nodes.iter().fold(0, |sum, (_, failure)| sum.saturating_add(failure.last_minute))
 }
 
 /// Without a worker, the jobs that count as running are due again too.

@@ -7,6 +7,7 @@ use crate::indexes::IndexInfo;
 use crate::membership::MemberRole;
 use crate::open_enum::open_enum;
 use crate::search::SearchIndexStatus;
+use crate::service::{ComputeNode, ServiceStatus};
 use crate::tables::TableScan;
 
 /// The status of the cluster.
@@ -74,6 +75,9 @@ pub struct ClusterStatus {
     pub stale_release_nodes: Vec<String>,
     /// All voters and learners.
     pub members: Vec<Member>,
+    /// The compute-only nodes that are connected to the responding node. Absent if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub compute_nodes: Vec<ComputeNode>,
     /// The application's singletons. Absent if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub singletons: Vec<SingletonStatus>,
@@ -261,6 +265,9 @@ pub struct Member {
     /// member did not respond, or has not started its application.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tables: Option<Vec<String>>,
+    /// How the member serves its clients. Absent if it did not respond, or runs release 0.8.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub service: Option<ServiceStatus>,
     /// The highest feature level that the member's binary supports, or null if unknown.
     pub level_max: Option<u16>,
     /// The Raft term.
@@ -334,6 +341,13 @@ impl ClusterStatus {
     /// Returns the number of voters that the responding node can reach, including itself.
     pub fn reachable_voter_count(&self) -> usize {
         self.voters().filter(|member| member.state != MemberState::Unreachable).count()
+    }
+
+    /// Returns the name and the service of each member and compute-only node that has reported it.
+    pub fn services(&self) -> impl Iterator<Item = (&str, &ServiceStatus)> {
+        let members = self.members.iter().map(|it| (&it.name, &it.service));
+        let nodes = members.chain(self.compute_nodes.iter().map(|it| (&it.name, &it.service)));
+        nodes.filter_map(|(name, service)| Some((name.as_str(), service.as_ref()?)))
     }
 
     fn voters(&self) -> impl Iterator<Item = &Member> {

@@ -27,6 +27,7 @@ mod open_enum;
 #[cfg(feature = "openapi")]
 pub mod schema;
 pub mod search;
+pub mod service;
 pub mod sessions;
 pub mod tables;
 pub mod text;

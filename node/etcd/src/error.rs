@@ -4,8 +4,9 @@ use axum::http::StatusCode;
 use hearthdb_api::tokens::redact;
 use hearthdb_etcd_api::DecodeError;
 use hearthdb_raft::{ReadError, WriteError};
+use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::{self, Outcome, Problem};
-use hearthdb_server::request::record::Completion;
+use hearthdb_server::request::record::{Completion, RequestRecord};
 use hearthdb_server::request::rejections::Limit;
 use hearthdb_server::security::certificates::CERTIFICATE_EXPIRED;
 use tonic::{Code, Status};
@@ -128,6 +129,14 @@ impl Error {
         }
     }
 
+    /// Logs the call if either API would report a server error.
+    pub(super) fn record(&self, record: &RequestRecord<'_>, node: &NodeState) {
+        let code = self.status.code();
+        let (name, is_server_error) = code_name(code);
+        let grpc_error = is_server_error.then(|| (name, gateway_status(code)));
+        record.record_failure(node, self.completion(), grpc_error);
+    }
+
     fn http_status(&self) -> StatusCode {
         match (self.cause, self.status.code()) {
             (Some(cause), _) => cause.status(),
@@ -137,6 +146,49 @@ impl Error {
             (None, Code::Internal) => StatusCode::INTERNAL_SERVER_ERROR,
             (None, _) => StatusCode::BAD_REQUEST,
         }
+    }
+}
+
+/// Returns gRPC's name of `code`, and whether the code blames the server.
+pub(super) fn code_name(code: Code) -> (&'static str, bool) {
+    match code {
+        Code::Ok => ("OK", false),
+        Code::Cancelled => ("CANCELLED", false),
+        Code::Unknown => ("UNKNOWN", true),
+        Code::InvalidArgument => ("INVALID_ARGUMENT", false),
+        Code::DeadlineExceeded => ("DEADLINE_EXCEEDED", true),
+        Code::NotFound => ("NOT_FOUND", false),
+        Code::AlreadyExists => ("ALREADY_EXISTS", false),
+        Code::PermissionDenied => ("PERMISSION_DENIED", false),
+        Code::ResourceExhausted => ("RESOURCE_EXHAUSTED", false),
+        Code::FailedPrecondition => ("FAILED_PRECONDITION", false),
+        Code::Aborted => ("ABORTED", false),
+        Code::OutOfRange => ("OUT_OF_RANGE", false),
+        Code::Unimplemented => ("UNIMPLEMENTED", true),
+        Code::Internal => ("INTERNAL", true),
+        Code::Unavailable => ("UNAVAILABLE", true),
+        Code::DataLoss => ("DATA_LOSS", true),
+        Code::Unauthenticated => ("UNAUTHENTICATED", false),
+    }
+}
+
+/// Returns the HTTP status that etcd's gateway reports for a gRPC code.
+pub(super) fn gateway_status(code: Code) -> StatusCode {
+    match code {
+        Code::Ok => StatusCode::OK,
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
+        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
     }
 }
 

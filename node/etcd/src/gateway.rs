@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 
 use crate::call::Call;
-use crate::error::{Error, EtcdError};
+use crate::error::{Error, EtcdError, gateway_status};
 use crate::kv::read::UnreadPairs;
 use crate::pieces;
 
@@ -221,7 +221,7 @@ pub(super) async fn stream_response<M: Message>(
 
     let first = messages.next().await;
     let status = match &first {
-        Some(Err(error)) => http_status(error.status().code()),
+        Some(Err(error)) => gateway_status(error.status().code()),
         _ => StatusCode::OK,
     };
     let rest = matches!(first, Some(Ok(_))).then_some(messages);
@@ -238,7 +238,7 @@ pub(super) async fn stream_response<M: Message>(
 /// Returns the response of a call that failed.
 pub(super) fn error_response(status: &Status) -> Response {
     let body = format!("{}\n", error_object(status));
-    json_response(http_status(status.code()), body.into())
+    json_response(gateway_status(status.code()), body.into())
 }
 
 fn to_json(value: &impl Serialize) -> Result<Vec<u8>, Error> {
@@ -263,26 +263,6 @@ fn error_object(status: &Status) -> Value {
 fn json_response(status: StatusCode, body: Body) -> Response {
     let json = HeaderValue::from_static("application/json");
     (status, [(CONTENT_TYPE, json)], body).into_response()
-}
-
-/// Returns the HTTP status that etcd's gateway reports for a gRPC code.
-fn http_status(code: Code) -> StatusCode {
-    match code {
-        Code::Ok => StatusCode::OK,
-        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
-            StatusCode::BAD_REQUEST
-        }
-        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
-        Code::PermissionDenied => StatusCode::FORBIDDEN,
-        Code::NotFound => StatusCode::NOT_FOUND,
-        Code::Cancelled => StatusCode::REQUEST_TIMEOUT,
-        Code::AlreadyExists | Code::Aborted => StatusCode::CONFLICT,
-        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
-        Code::Unknown | Code::Internal | Code::DataLoss => StatusCode::INTERNAL_SERVER_ERROR,
-        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
-        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
-        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
-    }
 }
 
 #[cfg(test)]

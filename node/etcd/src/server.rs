@@ -11,18 +11,19 @@ use axum::response::{IntoResponse, Response};
 use hearthdb_monitoring::traces::{self, Tracer};
 use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::connections::parameters::has_wait;
+use hearthdb_server::connections::request_id::{HEARTH_REQUEST_ID, client_request_id};
 use hearthdb_server::connections::{ApiSurface, Service};
 use hearthdb_server::request::caller::Caller;
 use hearthdb_server::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
 use hearthdb_server::request::node_state::NodeState;
-use hearthdb_server::request::record::{Completion, RequestRecord};
+use hearthdb_server::request::record::{Completion, NO_REQUEST_ID, RequestRecord};
 use hearthdb_state::state::policy::Action;
 use tonic::Code;
 use tracing::field::Empty;
 use tracing::{Instrument, Span};
 
 use crate::call::{Call, ListenerState};
-use crate::error::{Error, EtcdError};
+use crate::error::{Error, EtcdError, code_name};
 use crate::leader::LeaderContact;
 use crate::methods::{self, Handler, METHODS, Method, PROBE_ROUTE};
 use crate::transport::Transport;
@@ -140,7 +141,7 @@ impl Server {
         // Load balancers forward this API as plain TCP, so a client could forge `X-Forwarded-For`.
         let address = connection.client;
         if validated.is_ok() && index.is_some() && parts.method != HttpMethod::POST {
-            let record = RequestRecord::new("-", address, "etcd", UNKNOWN_ROUTE);
+            let record = RequestRecord::new(NO_REQUEST_ID, address, "etcd", UNKNOWN_ROUTE);
             let result = Ok(method_not_allowed(transport));
             return finish(&record, connection, None, &self.other_metrics, transport, result).await;
         }
@@ -151,7 +152,10 @@ impl Server {
             None if is_probe => (PROBE_ROUTE, &self.probe_metrics),
             None => (UNKNOWN_ROUTE, &self.other_metrics),
         };
-        let record = RequestRecord::new("-", address, "etcd", route);
+        let record = RequestRecord::new(NO_REQUEST_ID, address, "etcd", route);
+        if let Some(id) = client_request_id(&parts.headers) {
+            record.late_id.get_or_init(|| id);
+        }
         let admitted = match (validated, method) {
             (Err(problem), _) => Err(problem.into()),
             (Ok(()), None) if is_probe => {
@@ -228,29 +232,6 @@ async fn traced(span: Span, call: impl Future<Output = Response>) -> Response {
     response
 }
 
-/// Returns gRPC's name of `code`, and whether the code blames the server.
-fn code_name(code: Code) -> (&'static str, bool) {
-    match code {
-        Code::Ok => ("OK", false),
-        Code::Cancelled => ("CANCELLED", false),
-        Code::Unknown => ("UNKNOWN", true),
-        Code::InvalidArgument => ("INVALID_ARGUMENT", false),
-        Code::DeadlineExceeded => ("DEADLINE_EXCEEDED", true),
-        Code::NotFound => ("NOT_FOUND", false),
-        Code::AlreadyExists => ("ALREADY_EXISTS", false),
-        Code::PermissionDenied => ("PERMISSION_DENIED", false),
-        Code::ResourceExhausted => ("RESOURCE_EXHAUSTED", false),
-        Code::FailedPrecondition => ("FAILED_PRECONDITION", false),
-        Code::Aborted => ("ABORTED", false),
-        Code::OutOfRange => ("OUT_OF_RANGE", false),
-        Code::Unimplemented => ("UNIMPLEMENTED", true),
-        Code::Internal => ("INTERNAL", true),
-        Code::Unavailable => ("UNAVAILABLE", true),
-        Code::DataLoss => ("DATA_LOSS", true),
-        Code::Unauthenticated => ("UNAUTHENTICATED", false),
-    }
-}
-
 /// Records the outcome of a call, and returns its response.
 async fn finish(
     record: &RequestRecord<'_>,
@@ -266,7 +247,10 @@ async fn finish(
     };
     let mut completion = match &result {
         Ok(response) => Completion { status: response.status(), ..Completion::default() },
-        Err(error) => error.completion(),
+        Err(error) => {
+            error.record(record, &connection.server.node);
+            error.completion()
+        }
     };
     if method.is_some_and(Method::waits_for_turn) {
         completion.requested_wait.0 = record.started.elapsed();
@@ -276,6 +260,9 @@ async fn finish(
     metrics.record_call(status, elapsed.await);
     let code = result.as_ref().map_or_else(|error| error.status().code(), |_| Code::Ok);
     let mut response = result.unwrap_or_else(|error| transport.error_response(&error));
+    if let Some(id) = record.late_id.get() {
+        response.headers_mut().insert(HEARTH_REQUEST_ID, id.clone());
+    }
     if traces::is_sampled() {
         response.extensions_mut().insert(code);
     }

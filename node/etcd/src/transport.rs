@@ -132,6 +132,10 @@ fn until_interrupted<M: Message>(
         };
         if let Some(Err(error)) = &response {
             call.record.audit_outcome(&call.node, error.completion());
+            // A stopping node ends all of its streams, whose clients resume on another.
+            if !call.node.is_stopping() {
+                error.record(&call.record, &call.node);
+            }
             interrupted = None;
         }
         Poll::Ready(response)

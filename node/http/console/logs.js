@@ -7,6 +7,7 @@ import { button, createTable, el, field, row, span, update } from './dom.js';
 import { escapeInvisible, formatCount, formatNumber } from './format.js';
 import { childController, link, poll } from './page.js';
 import { parseRow } from './rows.js';
+import { listNodes } from './samples.js';
 
 /** Maximum number of lines per request, and in memory per member. */
 const LINES_MAX = 2000;
@@ -152,7 +153,7 @@ export function logsView(signal) {
     const lines = response.text.split('\n').filter(Boolean).map(parseLine);
     for (const source of new Set(name ? [name] : lines.map(line => line.node))) {
       if (!target.has(source)) target.set(source, new MemberLog());
-      target.get(source).add(lines.filter(line => line.node === source));
+      target.get(source).add(lines.filter(line => name || line.node === source));
     }
   }
 
@@ -219,7 +220,7 @@ export function logsView(signal) {
       follow.checked = filters.follow !== null;
     },
     showCluster(cluster) {
-      members = cluster.members.filter(member => !member.awaited).map(member => member.name);
+      members = listNodes(cluster).map(member => member.name);
       showNodes();
     },
   };

@@ -22,10 +22,12 @@ import { confirmDiscard, findWarning, poll, refreshNow, setOtherNodes } from './
 import { queuesView } from './queues.js';
 import { runbookView } from './runbook.js';
 import { STATUS_TIMEOUT_MS, takeSample } from './samples.js';
+import { serviceView } from './service.js';
 import { tablesView } from './tables.js';
 
 const VIEWS = {
   members: membersView,
+  service: serviceView,
   tables: tablesView,
   keys: keysView,
   changes: changesView,

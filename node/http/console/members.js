@@ -9,6 +9,7 @@ import { escapeInvisible, formatAge, formatBytes, formatCount, formatNumber, for
 import { listUnreadySearches, renderDataStats, renderWarnings, stat } from './overview.js';
 import { link } from './page.js';
 import { samples } from './samples.js';
+import { listServiceFaults } from './service.js';
 
 const HEADINGS = [
   'Member', 'State', 'Lag', 'Keys', 'Disk free', 'Application', 'Hearth', 'Client address',
@@ -67,7 +68,7 @@ function assess(cluster) {
         'consistency=local, which may be stale, and the compute endpoints.',
     ];
   }
-  const faults = formatList(members.flatMap(member => listFaults(member, cluster)));
+  const faults = formatList([...members.flatMap(member => listFaults(member, cluster)), ...listServiceFaults(cluster)]);
   if (!findLeader(cluster)) {
     const details = `Writes and linearizable reads wait for an election. ${faults && `${faults}.`}`;
     return ['bad', 'The cluster has no leader.', details];
@@ -188,8 +189,14 @@ export function membersView() {
     if (removed)
       return showUnknown(`${node} responded, but was removed, so its information is stale.`);
     showVerdict(...assess(cluster));
-    showSince(cluster);
-    update(warnings, renderUnready(cluster), renderWarnings(cluster));
+    const isFailing = listServiceFaults(cluster).length > 0;
+    // The time is that of the members' faults, and says nothing about failing requests.
+    const isOnlyFault = isFailing && findLeader(cluster) && members.every(it => listFaults(it, cluster).length === 0);
+    if (isOnlyFault) update(since);
+    else showSince(cluster);
+    const service = isFailing &&
+      el('p', { className: 'notice warn' }, 'Clients get errors. ', el('a', { href: '#service' }, 'Show the service'));
+    update(warnings, service, renderUnready(cluster), renderWarnings(cluster));
     update(stats, renderStats(cluster));
     table.show(members.map(member => memberRow(member, findLeader(cluster))));
     if (!stats.parentNode) content.replaceChildren(...known);

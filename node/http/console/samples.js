@@ -10,26 +10,51 @@ const HISTORY_MS = 5 * 60_000;
 export const GAP_MS = 15_000;
 const METRIC = /^hearth_http_(requests_total|request_duration_seconds_bucket)\{(.*)\} (\S+)/;
 /** Routes that measure the node instead of using it. */
-const MONITORING_ROUTE = /route="\/(metrics|readyz|livez|v1\/cluster|v1\/logs)"/;
+const MONITORING_ROUTE = /route="\/(metrics|readyz|livez|leader|v1\/cluster|v1\/logs)"/;
 /** etcd calls that wait for another client, so their duration is not the node's latency. */
 const WAITING_ROUTE = /route="(Lock|Campaign)"/;
 
-/** Sums one member's request counters. Rates and quantiles are computed from two such samples. */
+/** The four endpoints of hearthd, and the labels of their requests. */
+export const ENDPOINTS = {
+  '/cpu': /method="GET".*route="\/cpu"/,
+  '/local_program': /method="(GET|POST)".*route="\/local_program"/,
+  'PUT /age': /method="PUT".*route="\/age"/,
+  'GET /age/NAME': /method="GET".*route="\/age\/\{\*?name\}"/,
+};
+const GAUGES = {
+  running: /^hearth_local_program_running\S* (\S+)/m,
+  queued: /^hearth_local_program_waiting\S* (\S+)/m,
+  sums: /^hearth_compute_pool_ready\S*endpoint="cpu"\S* (\S+)/m,
+  statuses: /^hearth_compute_pool_ready\S*endpoint="local_program"\S* (\S+)/m,
+  storeQueued: /^hearth_http_waiting\S* (\S+)/m,
+};
+
+const mapValues = (object, change) =>
+  Object.fromEntries(Object.entries(object).map(([key, value]) => [key, change(value, key)]));
+
+/** Sums one node's request counters. Rates and quantiles are computed from two such samples. */
 function parseMetrics(text) {
-  const sums = { atMs: performance.now(), requests: 0, errors: 0, buckets: new Map() };
-  sums.startedAt = /^process_start_time_seconds\S* (\S+)/m.exec(text)?.[1];
+  const atMs = performance.now();
+  const createSums = () => ({ atMs, requests: 0, errors: 0, refusals: 0, buckets: new Map() });
+  const all = { ...createSums(), endpoints: mapValues(ENDPOINTS, createSums) };
+  all.startedAt = /^process_start_time_seconds\S* (\S+)/m.exec(text)?.[1];
+  all.gauges = mapValues(GAUGES, gauge => gauge.exec(text)?.slice(1).map(Number)[0]);
   for (const line of text.split('\n')) {
     const [, name, labels, value] = METRIC.exec(line) ?? [];
     if (!name || MONITORING_ROUTE.test(labels)) continue;
-    if (name === 'requests_total') {
-      sums.requests += Number(value);
-      if (labels.includes('status="5')) sums.errors += Number(value);
-    } else if (!WAITING_ROUTE.test(labels)) {
-      const bound = Number(/\ble="([^"]+)"/.exec(labels)[1].replace('+Inf', 'Infinity'));
-      sums.buckets.set(bound, (sums.buckets.get(bound) ?? 0) + Number(value));
+    const endpoint = Object.keys(ENDPOINTS).find(key => ENDPOINTS[key].test(labels));
+    for (const sums of endpoint ? [all, all.endpoints[endpoint]] : [all]) {
+      if (name === 'requests_total') {
+        sums.requests += Number(value);
+        if (labels.includes('status="5')) sums.errors += Number(value);
+        if (labels.includes('status="429"')) sums.refusals += Number(value);
+      } else if (!WAITING_ROUTE.test(labels)) {
+        const bound = Number(/\ble="([^"]+)"/.exec(labels)[1].replace('+Inf', 'Infinity'));
+        sums.buckets.set(bound, (sums.buckets.get(bound) ?? 0) + Number(value));
+      }
     }
   }
-  return sums;
+  return all;
 }
 
 /** Interpolates within a bucket, like Prometheus. Returns null if there were no requests. */
@@ -51,20 +76,22 @@ const areComparable = (previous, current) =>
   current.requests >= previous.requests &&
   current.atMs - previous.atMs <= GAP_MS;
 
-/** Sums the traffic of the members, given a pair of comparable samples for each. */
-function measureTraffic(pairs) {
+/** Sums the traffic of the members, given a pair of comparable samples for each, or that of one endpoint. */
+function measureTraffic(pairs, endpoint) {
   if (pairs.length === 0) return {};
   const buckets = new Map();
-  let [requestRate, errorRate] = [0, 0];
-  for (const [previous, current] of pairs) {
+  let [requestRate, errorRate, refusalRate] = [0, 0, 0];
+  for (const pair of pairs) {
+    const [previous, current] = pair.map(sums => (endpoint ? sums.endpoints[endpoint] : sums));
     const seconds = (current.atMs - previous.atMs) / 1000;
     requestRate += (current.requests - previous.requests) / seconds;
     errorRate += (current.errors - previous.errors) / seconds;
+    refusalRate += (current.refusals - previous.refusals) / seconds;
     for (const [bound, count] of current.buckets)
       buckets.set(bound, (buckets.get(bound) ?? 0) + count - (previous.buckets.get(bound) ?? 0));
   }
   const [p50Ms, p99Ms] = [0.5, 0.99].map(fraction => quantileMs(buckets, fraction));
-  return { requestRate, errorRate, p50Ms, p99Ms };
+  return { requestRate, errorRate, refusalRate, p50Ms, p99Ms };
 }
 
 /** The samples of the last minutes, oldest first. */
@@ -72,9 +99,21 @@ export const samples = [];
 /** The latest counters, by member name. */
 let counters = new Map();
 
+/** Returns the members that have joined, and then the compute-only nodes, which have no `role`. */
+export const listNodes = ({ removed, members, compute_nodes: computeNodes = [] }) =>
+  removed ? [] : [...members.filter(member => !member.awaited), ...computeNodes];
+
+/** Measures one node's traffic since the oldest sample that is comparable to the latest. */
+export function measureRecent(node, endpoint) {
+  const own = samples.map(sample => sample.counters.get(node));
+  const current = own.pop();
+  const previous = own.find(sums => areComparable(sums, current));
+  return measureTraffic(previous ? [[previous, current]] : [], endpoint);
+}
+
 /** Adds a sample, given the response to `GET /v1/cluster`. */
 export async function takeSample(cluster) {
-  const members = cluster.removed ? [] : cluster.members.filter(member => !member.awaited);
+  const members = listNodes(cluster);
   const [previous, current] = [counters, new Map()];
   let error;
   async function read({ name }) {
@@ -95,7 +134,8 @@ export async function takeSample(cluster) {
     else missing.push(name);
   }
   const atMs = performance.now();
-  const lags = new Map(members.map(({ name, lag }) => [name, lag]));
-  samples.push({ atMs, lags, missing, error, ...measureTraffic(pairs) });
+  const lags = new Map(members.filter(member => member.role).map(({ name, lag }) => [name, lag]));
+  const endpoints = mapValues(ENDPOINTS, (_, endpoint) => measureTraffic(pairs, endpoint));
+  samples.push({ atMs, lags, missing, error, counters, endpoints, ...measureTraffic(pairs) });
   while (samples[0].atMs < atMs - HISTORY_MS) samples.shift();
 }

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use axum::http::Method;
-use hearthdb_raft::RaftStore;
+use hearthdb_raft::AdminDispatcher;
 use hearthdb_server::request::node_state::{ETCD_URL_TOPIC, METRICS_TOPIC, NodeState};
+use hearthdb_server::status::service;
 use hearthdb_state::state::policy::Action::{
     Administer, IssueToken, Lease, Monitor, Public, Read, Write,
 };
@@ -117,15 +118,16 @@ fn console() -> Vec<Endpoint> {
 }
 
 /// Handles the RPCs that other members send on behalf of these endpoints.
-pub fn serve_members(node: &Arc<NodeState>, store: &RaftStore) {
-    node.serve(store, rpc::TOPIC, async |node, request| {
+pub fn serve_members(node: &Arc<NodeState>, topics: &AdminDispatcher) {
+    node.serve_on(topics, rpc::TOPIC, async |node, request| {
         Ok(rpc::handle_request(&node.diagnostics.recent_logs, request))
     });
-    node.serve(store, METRICS_TOPIC, async |node, ()| {
+    node.serve_on(topics, METRICS_TOPIC, async |node, ()| {
         node.encode_metrics().map(Into::into).map_err(|error| error.to_string())
     });
-    node.serve(store, diagnose::TOPIC, async |node, ()| diagnose::collect_local(&node).await);
-    node.serve(store, ETCD_URL_TOPIC, async |node, ()| {
+    node.serve_on(topics, diagnose::TOPIC, async |node, ()| diagnose::collect_local(&node).await);
+    node.serve_on(topics, service::TOPIC, async |node, ()| Ok(service::local_report(&node)));
+    node.serve_on(topics, ETCD_URL_TOPIC, async |node, ()| {
         Ok(node.etcd_url.get().cloned().unwrap_or_default().into())
     });
 }

@@ -7,12 +7,12 @@ import sys
 
 from etcd_scenarios.sandbox import Sandbox
 
-from . import browsing, editing, inspecting, monitoring, origins, outcomes, screenshots, tables
+from . import browsing, editing, inspecting, monitoring, origins, outcomes, screenshots, service, tables
 from .chromium import Browser
 
 SCENARIOS = {
     "origins": origins, "editing": editing, "outcomes": outcomes, "browsing": browsing,
-    "inspecting": inspecting, "tables": tables, "monitoring": monitoring,
+    "inspecting": inspecting, "tables": tables, "monitoring": monitoring, "service": service,
 }
 
 parser = argparse.ArgumentParser(prog=".ci/checks/browser", description=__doc__)

@@ -79,6 +79,8 @@ def send_traffic(node, page):
         node.put(f"orders/{int(seconds * 1000)}", "paid")
         for _ in range(int(12 + 8 * math.sin(seconds / 5))):
             node.request("GET", "/v1/kv/config/motto")
+        for path in "/cpu", "/age/Ada":
+            node.request("GET", path)
         time.sleep(0.03)
 
 
@@ -104,6 +106,8 @@ def save(sandbox, browser, directory):
     node.request("GET", "/v1/backup")
     page.shows(" ago", ".stats")
     capture("members", "requests/s in the cluster", 660)
+    page.click("Service")
+    capture("service", "/local_program", 1100)
     add_application_data(node)
     add_tables(node)
     page.go("tables", table="payments/")
@@ -189,6 +193,9 @@ def save(sandbox, browser, directory):
     capture("member-down", "latency exclude n0", 800)
     cluster.kill(2)
     capture("quorum-lost", "The quorum is lost", 800)
+    Client(cluster.http[1]).request("GET", "/age/Ada")
+    page.click("Service")
+    capture("service-failing", "503 no_leader", 1100)
     page.go("tables", table="film-actors/")
     page.shows("37 rows")
     capture("local-data", "local data", 560)

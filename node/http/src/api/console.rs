@@ -63,6 +63,7 @@ const FILES: &[(&str, &str)] = embed![
     "rows.js",
     "runbook.js",
     "samples.js",
+    "service.js",
     "tables.js",
     "value.js",
     "writer.js",
@@ -81,8 +82,8 @@ errors!(FileErrors: InvalidParameter, NotFound);
 
 /// Open the web console
 ///
-/// A page that shows members, tables, keys, changes, indexes, backfills, queues, age lists, locks,
-/// sessions and logs. It loads no external resources.
+/// A page that shows members, requests, tables, keys, changes, indexes, backfills, queues, age lists,
+/// locks, sessions and logs. It loads no external resources.
 #[cfg_attr(test, utoipa::path(
     get, path = "/", tag = "documentation", operation_id = "console",
     responses(

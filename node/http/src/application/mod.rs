@@ -1,9 +1,10 @@
 //! The layers and extractors of an application's router.
 //!
 //! [`layer`] is the only one that every route has. It adds extensions to a request, and changes a
-//! response only if it is a [`hearthdb_store::Error`], a panic or a replay. The application adds a
-//! [`Role`] or [`LocalReads`] wherever it wants one.
+//! response only if it is a [`hearthdb_store::Error`], a panic, a replay or a server error, which gets
+//! the request ID. The application adds a [`Role`] or [`LocalReads`] wherever it wants one.
 
+mod failure;
 mod local_reads;
 mod once;
 mod role;
@@ -23,7 +24,7 @@ use axum::body::Body;
 use axum::extract::{ConnectInfo, FromRequestParts, MatchedPath, Request};
 use axum::http::header::CONTENT_TYPE;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderValue, Method, Uri};
+use axum::http::{Extensions, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::Route;
 use axum::routing::future::RouteFuture;
@@ -130,7 +131,18 @@ impl Exchange {
         if node.hosted.health.is_refused() {
             // The router was started before the node knew.
             let detail = "this node runs a stale release. Retry on another";
-            return Error::new(Code::NoLeader, detail).into_response();
+            let error = Error::new(Code::NoLeader, detail);
+            let mut response = error.clone().into_response();
+            self.render(Problem::for_visitor(error.clone()), &mut response);
+            let (route, elapsed) = (self.route.lock().take(), started.elapsed());
+            Box::pin(self.record_failure(
+                label(route.as_ref()),
+                Some(error),
+                elapsed,
+                &mut response,
+            ))
+            .await;
+            return response;
         }
         let _in_flight = InFlightGuard::new(&node.http_metrics.in_flight);
         let handler = poll_fn(|context| {
@@ -157,10 +169,8 @@ impl Exchange {
         }
         let route = self.route.lock().take();
         let route = label(route.as_ref());
-        if let Some(error) = response.extensions_mut().remove::<UnloggedError>() {
-            error.log(self.request_id(), route);
-        }
-        let problem = response.extensions_mut().remove().map(Problem::for_visitor);
+        let error = response.extensions_mut().remove::<Error>();
+        let problem = error.clone().map(Problem::for_visitor);
         let limit = problem.as_ref().and_then(Problem::limit);
         if let Some(problem) = problem {
             self.render(problem, &mut response);
@@ -171,6 +181,15 @@ impl Exchange {
                 .insert(HEARTH_IDEMPOTENT_REPLAY, HeaderValue::from_static("true"));
         }
         let (status, elapsed) = (response.status(), started.elapsed());
+        let unlogged = response.extensions_mut().remove::<UnloggedError>();
+        if status.is_server_error() || (status == StatusCode::TOO_MANY_REQUESTS && limit.is_some())
+        {
+            let error = unlogged.and_then(UnloggedError::into_error).or(error);
+            // Boxed, so that it does not enlarge the future of every request.
+            Box::pin(self.record_failure(route, error, elapsed, &mut response)).await;
+        } else if let Some(error) = unlogged {
+            error.log(self.request_id(), route);
+        }
         node.http_metrics.record_application(route, &self.method, status, limit, elapsed);
         tracing::debug!(
             target: ACCESS_LOG_TARGET,

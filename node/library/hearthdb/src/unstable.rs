@@ -1,8 +1,11 @@
 //! Hooks for an application that extends Hearth's own API. They expose internal crates, and may
 //! change in any release.
 
+use std::sync::Arc;
+
 use axum::BoxError;
 use hearthdb_http::endpoint::Endpoint;
+pub use hearthdb_raft::{Encoding, RaftStore, Topic};
 use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::status::search_indexes::SearchDeclaration;
 
@@ -40,6 +43,11 @@ pub fn with_search(mut app: App, search: Result<SearchDeclaration, String>) -> A
 /// Returns the sections of the configuration file with their keys, for the reference.
 pub fn sections(app: &App) -> Vec<(&'static str, Vec<(String, clap::Arg)>)> {
     app.program.sections()
+}
+
+/// Returns the state that the node's handlers share, or `None` once the node has stopped.
+pub fn node_state(node: &Context) -> Option<Arc<NodeState>> {
+    node.state()
 }
 
 /// Returns whether the cluster is applying writes, so that work that keeps the CPUs busy can yield

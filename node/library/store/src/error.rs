@@ -316,6 +316,11 @@ impl UnloggedError {
         self.write(Some(request_id), Some(route));
     }
 
+    /// Returns the error, which the caller must log.
+    pub fn into_error(mut self) -> Option<Error> {
+        self.0.take()
+    }
+
     fn write(&mut self, request_id: Option<&str>, route: Option<&str>) {
         let Some(error) = self.0.take() else { return };
         if error.response_code().status().is_server_error() {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearthdb_raft::{RaftStore, Topic};
+use hearthdb_raft::{AdminDispatcher, AttachedNode, RaftStore, Topic};
 
 use crate::connections::parameters::{Parameters, invalid_parameter};
 use crate::request::node_state::NodeState;
@@ -23,12 +23,33 @@ impl NodeState {
         names
     }
 
-    /// Returns the member that the `node` parameter names, if it is present.
+    /// Returns the compute-only nodes that are connected to this member. Unlike members, they may share
+    /// a name, such as that of their host, which then gets their address as a suffix.
+    pub fn compute_nodes(&self) -> Vec<AttachedNode> {
+        let mut nodes = self.store.get().map_or_default(|store| store.attached_nodes());
+        let mut names = self.member_names();
+        names.extend(nodes.iter().map(|node| node.name.clone()));
+        for node in &mut nodes {
+            if names.iter().filter(|name| **name == node.name).count() > 1 {
+                node.name = format!("{}@{}", node.name, node.http);
+            }
+        }
+        nodes
+    }
+
+    /// Returns the names of the members and of the [compute-only nodes](Self::compute_nodes).
+    pub fn node_names(&self) -> Vec<String> {
+        let mut names = self.member_names();
+        names.extend(self.compute_nodes().into_iter().map(|node| node.name));
+        names
+    }
+
+    /// Returns the member or compute-only node that the `node` parameter names, if it is present.
     pub fn selected_member(&self, parameters: &Parameters) -> Result<Option<String>, Problem> {
         let Some(name) = parameters.get("node") else {
             return Ok(None);
         };
-        let names = self.member_names();
+        let names = self.node_names();
         if names.iter().any(|known| known == name) {
             return Ok(Some(name.to_owned()));
         }
@@ -38,7 +59,7 @@ impl NodeState {
         )))
     }
 
-    /// Sends an RPC to another member.
+    /// Sends an RPC to another member, or to a compute-only node.
     ///
     /// # Errors
     /// Returns a message that describes the failure.
@@ -54,11 +75,11 @@ impl NodeState {
             .get()
             .ok_or("this node is starting and does not know the other members yet")?;
         let members = store.member_names();
-        let (id, _) = members
-            .iter()
-            .find(|(_, known)| known == name)
-            .ok_or("the node is no longer a member")?;
-        store.query_member(*id, topic, request, timeout).await
+        if let Some((id, _)) = members.iter().find(|(_, known)| known == name) {
+            return store.query_member(*id, topic, request, timeout).await;
+        }
+        let attached = self.compute_nodes().into_iter().find(|node| node.name == name);
+        attached.ok_or("the node is no longer a member")?.query(topic, request, timeout).await
     }
 
     /// Makes `respond` handle the RPCs of `topic`, for as long as this node exists.
@@ -70,9 +91,21 @@ impl NodeState {
     ) where
         F: Future<Output = Result<Response, String>> + Send + 'static,
     {
+        self.serve_on(store.topics(), topic, respond);
+    }
+
+    /// Like [`NodeState::serve`], for an RPC that a compute-only node handles too.
+    pub fn serve_on<Request: 'static, Response: Send + 'static, F>(
+        self: &Arc<Self>,
+        topics: &AdminDispatcher,
+        topic: Topic<Request, Response>,
+        respond: impl Fn(Arc<Self>, Request) -> F + Send + Sync + 'static,
+    ) where
+        F: Future<Output = Result<Response, String>> + Send + 'static,
+    {
         // Use a weak reference, so that the store does not keep itself alive.
         let node = Arc::downgrade(self);
-        store.serve_topic(topic, move |request| {
+        topics.register(topic, move |request| {
             let response = node.upgrade().map(|node| respond(node, request));
             async move { response.ok_or("the node is shutting down")?.await }
         });

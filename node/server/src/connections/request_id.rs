@@ -20,13 +20,18 @@ const REQUEST_IDS_PER_ALLOCATION: usize = 64;
 
 /// Returns the client's request ID if it is valid, otherwise a random one.
 pub fn request_id(headers: &HeaderMap) -> HeaderValue {
+    client_request_id(headers).unwrap_or_else(new_request_id)
+}
+
+/// Returns the client's request ID if it is valid.
+pub fn client_request_id(headers: &HeaderMap) -> Option<HeaderValue> {
     let is_valid = |id: &&HeaderValue| {
         (1..=REQUEST_ID_BYTES_MAX).contains(&id.len())
             && id.as_bytes().iter().all(u8::is_ascii_graphic)
 // The ID is logged.
 && id.to_str().is_ok_and(|id| redact(id) == id)
     };
-    headers.get(X_REQUEST_ID).filter(is_valid).cloned().unwrap_or_else(new_request_id)
+    headers.get(X_REQUEST_ID).filter(is_valid).cloned()
 }
 
 /// Generates a random 64-bit ID. Collisions are unlikely, but the ID is not a secret.

@@ -14,6 +14,7 @@ use crate::runtime::RoleRuntime;
 use crate::status::application_health::ApplicationHealth;
 use crate::status::jobs::Jobs;
 use crate::status::search_indexes::SearchIndexes;
+use crate::status::service::ProgramReporter;
 use crate::status::table_scans::TableScans;
 
 /// Returns whether this node runs the newest release, given the value of `hearth/releases/builds`.
@@ -51,6 +52,8 @@ pub struct HostedApplication {
     pub jobs: Jobs,
     /// Its part of the OpenAPI document, set at startup if it has one.
     pub openapi: OnceLock<&'static str>,
+    /// Set at startup if it has `/local_program`.
+    pub program: OnceLock<ProgramReporter>,
 }
 
 impl HostedApplication {
@@ -74,6 +77,7 @@ impl HostedApplication {
             search_indexes: SearchIndexes::register(registry)?,
             jobs: Jobs::register(registry)?,
             openapi: OnceLock::new(),
+            program: OnceLock::new(),
         })
     }
 }

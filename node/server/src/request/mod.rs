@@ -20,6 +20,7 @@ pub mod caller;
 pub mod declared_indexes;
 pub mod denials;
 pub mod diagnostics;
+pub mod failures;
 pub mod health;
 pub mod hosted;
 pub mod list_memory;

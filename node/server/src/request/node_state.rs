@@ -17,7 +17,7 @@ use hearthdb_monitoring::metrics::gauge_vec;
 use hearthdb_monitoring::registry;
 use hearthdb_monitoring::supervisor::Supervisor;
 use hearthdb_monitoring::traces::Tracer;
-use hearthdb_raft::{Encoding, Topic};
+use hearthdb_raft::{Encoding, Topic, Uplink};
 use prometheus::{IntGaugeVec, Registry};
 use tokio::runtime::Handle;
 
@@ -29,6 +29,7 @@ use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
 use crate::request::denials::{DenialCounter, DenialLimiter};
 use crate::request::diagnostics::Diagnostics;
+use crate::request::failures::Failures;
 use crate::request::hosted::HostedApplication;
 use crate::request::log_readers::LogReaders;
 use crate::request::metrics::HttpMetrics;
@@ -97,6 +98,9 @@ pub struct NodeState {
     /// The advertised URL of the etcd API, set at startup if it is enabled.
     pub etcd_url: OnceLock<String>,
     pub cluster_state: ClusterState,
+    /// Set at startup if the node has no data: it is new, or compute-only.
+    pub uplink: OnceLock<Arc<Uplink>>,
+    pub failures: Failures,
     pub(crate) audit: AuditState,
     token_expiry: IntGaugeVec,
     scrape_lock: Mutex<()>,
@@ -153,6 +157,8 @@ impl NodeState {
             cluster_id: OnceLock::new(),
             etcd_url: OnceLock::new(),
             cluster_state: ClusterState::default(),
+            uplink: OnceLock::new(),
+            failures: Failures::register(&registry)?,
             audit: AuditState {
                 log_readers: LogReaders::default(),
                 denial_limiter: DenialLimiter::default(),

@@ -1,16 +1,19 @@
-//! The end of every request, in either API: its audit line, the count of rejections, throttling and
-//! the access log.
+//! The end of every request, in either API: its audit line, the count of rejections, throttling, the
+//! access log and the log of failures.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use axum::http::StatusCode;
+use axum::http::{HeaderValue, StatusCode};
 use hearthdb_api::tokens::redact;
 use parking_lot::Mutex;
 
 use crate::audit;
+use crate::connections::request_id::new_request_id;
 use crate::request::access::Identity;
+use crate::request::failures::{FailedRequest, Origin};
 use crate::request::log_readers;
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, RequestedWait};
@@ -20,6 +23,10 @@ use crate::request::throttle::Throttle;
 /// The log target of the access log. Operators name it in `log.level`, so it must not follow the
 /// module's path.
 pub const ACCESS_LOG_TARGET: &str = "hearthdb_server::http";
+/// The `request_id` of a call of the etcd API, which gets an ID only if it fails.
+pub const NO_REQUEST_ID: &str = "-";
+/// The routes whose 503 is an answer. Load balancers get it from `/leader` all the time.
+const PROBE_ROUTES: [&str; 2] = ["/readyz", "/leader"];
 
 /// Returns a duration in milliseconds, with at most three decimals.
 pub fn to_logged_ms(duration: Duration) -> f64 {
@@ -29,6 +36,9 @@ pub fn to_logged_ms(duration: Duration) -> f64 {
 /// The fields of a request for the audit log and the access log.
 pub struct RequestRecord<'a> {
     pub request_id: &'a str,
+    /// The ID of a request with [`NO_REQUEST_ID`], if its client has sent one or it has failed.
+    pub late_id: OnceLock<HeaderValue>,
+    has_failed: AtomicBool,
     pub address: IpAddr,
     /// The HTTP method, or `etcd`.
     method: &'a str,
@@ -53,7 +63,7 @@ pub struct Completion<'a> {
     pub status: StatusCode,
     /// The error code, if the request failed with one.
     pub code: Option<Code>,
-    /// The cause of the failure. It is logged only for a denial.
+    /// The cause of the failure. It is logged only for a denial or a server error.
     pub reason: &'a str,
     /// The limit that the request exceeded, if any.
     pub limit: Option<Limit>,
@@ -65,6 +75,8 @@ impl<'a> RequestRecord<'a> {
     pub fn new(request_id: &'a str, address: IpAddr, method: &'a str, route: &'a str) -> Self {
         Self {
             request_id,
+            late_id: OnceLock::new(),
+            has_failed: AtomicBool::new(false),
             address,
             method,
             route,
@@ -108,8 +120,9 @@ impl<'a> RequestRecord<'a> {
         let elapsed = self.started.elapsed().saturating_sub(completion.requested_wait.0);
         let Self { request_id, address: client, method, route, .. } = *self;
         let (status, duration_ms) = (completion.status.as_u16(), to_logged_ms(elapsed));
-        // A throttled response is slow on purpose.
-        if elapsed > node.timeouts.slow_request_threshold && !is_throttled {
+        let has_failed = self.record_failure(node, completion, None);
+        // A throttled response is slow on purpose, and the line of a failure has its duration.
+        if elapsed > node.timeouts.slow_request_threshold && !is_throttled && !has_failed {
             tracing::warn!(
                 target: ACCESS_LOG_TARGET,
                 request_id, %client, method, route, status, duration_ms,
@@ -123,6 +136,46 @@ impl<'a> RequestRecord<'a> {
             );
         }
         elapsed
+    }
+
+    /// Records a server error or a refusal for overload, once, and returns whether `completion` is one. A
+    /// stream may fail after its request has finished. `grpc_error` is the name and the HTTP status of a
+    /// gRPC code that blames the server.
+    pub fn record_failure(
+        &self,
+        node: &NodeState,
+        completion: Completion<'_>,
+        grpc_error: Option<(&'static str, StatusCode)>,
+    ) -> bool {
+        let Completion { status, code, reason, .. } = completion;
+        let (status, origin) = match grpc_error {
+            _ if status.is_server_error() || code == Some(Code::Overloaded) => {
+                (status, Origin::Node)
+            }
+            Some((_, status)) => (status, Origin::Client),
+            None => return false,
+        };
+        if PROBE_ROUTES.contains(&self.route) {
+            return false;
+        }
+        if !self.has_failed.swap(true, Ordering::Relaxed) {
+            let request_id = match self.request_id {
+                NO_REQUEST_ID => self.late_id.get_or_init(new_request_id).to_str().ok(),
+                id => Some(id),
+            };
+            node.failures.record(&FailedRequest {
+                request_id: request_id.unwrap_or_default(),
+                client: self.address,
+                method: self.method,
+                route: self.route,
+                status,
+                code: code.map(Code::as_str).or(grpc_error.map(|(name, _)| name)),
+                error: reason,
+                elapsed: self.started.elapsed(),
+                origin,
+            });
+        }
+        true
     }
 
     /// Writes the audit line if the request is audited or, subject to a rate limit, was denied. A

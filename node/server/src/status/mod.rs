@@ -7,5 +7,6 @@ pub mod cluster_state;
 pub(crate) mod index_metrics;
 pub mod jobs;
 pub mod search_indexes;
+pub mod service;
 pub mod table_scans;
 pub mod unready;

@@ -12,6 +12,8 @@ use tokio::sync::oneshot;
 use crate::consensus::state_machine::latest_membership;
 use crate::store::RaftStore;
 use crate::store::status::{MemberReport, QuotaUsage};
+use crate::transport::rpc::admin::AdminDispatcher;
+use crate::transport::rpc::attached::AttachedNode;
 use crate::transport::rpc::topic::Topic;
 
 impl RaftStore {
@@ -25,6 +27,16 @@ impl RaftStore {
         F: Future<Output = Result<Response, String>> + Send + 'static,
     {
         self.admin_dispatcher.register(topic, respond);
+    }
+
+    /// Returns the dispatcher of [`RaftStore::serve_topic`].
+    pub fn topics(&self) -> &AdminDispatcher {
+        &self.admin_dispatcher
+    }
+
+    /// Returns the compute-only nodes that are connected to this member, ordered by name.
+    pub fn attached_nodes(&self) -> Vec<AttachedNode> {
+        self.admin_dispatcher.attached.list()
     }
 
     /// Returns the IDs and names of all members from this node's local membership, without

@@ -8,6 +8,7 @@ mod idempotent_write;
 #[cfg(test)]
 #[cfg(feature = "simulation")]
 pub(crate) mod introspection;
+mod program_record;
 pub(super) mod read;
 mod readiness;
 mod sessions;

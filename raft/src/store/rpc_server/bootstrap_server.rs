@@ -20,7 +20,7 @@ use crate::transport::rpc::message::{BootstrapRequestV1, PrecedenceV1, RequestV1
 const JOIN_TIMEOUT: Duration = Duration::from_millis(1500);
 
 impl RpcServer {
-    /// Serves one request, or a series of requests for the policy.
+    /// Serves one request, a series of requests for the policy, or an attached node.
     pub(super) async fn serve_bootstrap(
         self: Arc<Self>,
         caller: InboundConnection,
@@ -47,6 +47,10 @@ impl RpcServer {
                 ResponseV1::Join(self.membership.handle_join(own_id, join, deadline).await)
             }
             RequestV1::Policy { .. } => return self.serve_policy(frame, reader, writer).await,
+            RequestV1::Admin { .. } => {
+                let caller = InboundConnection { handshake, reader, writer, peer_identity };
+                return self.admin.serve_nonmember(caller, frame).await;
+            }
             RequestV1::Application if is_foreign => ResponseV1::Failed(OTHER_CLUSTER.to_owned()),
             RequestV1::Application => self.report_application(),
             RequestV1::ClaimApplicationMember { application, .. }

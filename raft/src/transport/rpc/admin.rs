@@ -22,6 +22,7 @@ use parking_lot::RwLock;
 use crate::transport::frame;
 use crate::transport::frame::{Frame, invalid_data};
 use crate::transport::handshake::server::InboundConnection;
+use crate::transport::rpc::attached::{ATTACH_TOPIC, AttachedNodes};
 use crate::transport::rpc::message::{RequestV1, ResponseV1};
 use crate::transport::rpc::topic::Topic;
 
@@ -33,11 +34,15 @@ type Handler = Box<dyn Fn(Bytes) -> BoxFuture<'static, Result<Bytes, String>> + 
 
 /// Dispatches admin requests to the handler of their topic.
 #[derive(Default)]
-pub(crate) struct AdminDispatcher(RwLock<BTreeMap<&'static str, Handler>>);
+pub struct AdminDispatcher {
+    handlers: RwLock<BTreeMap<&'static str, Handler>>,
+    /// The compute-only nodes to which this node can send requests.
+    pub(crate) attached: AttachedNodes,
+}
 
 impl AdminDispatcher {
     /// Makes `respond` handle the requests of `topic`.
-    pub(crate) fn register<Request: 'static, Response: Send + 'static, F>(
+    pub fn register<Request: 'static, Response: Send + 'static, F>(
         &self,
         topic: Topic<Request, Response>,
         respond: impl Fn(Request) -> F + Send + Sync + 'static,
@@ -49,7 +54,7 @@ impl AdminDispatcher {
             let response = decode(request).map(&respond);
             Box::pin(async move { response?.await.and_then(|response| encode(&response)) })
         });
-        self.0.write().insert(topic.name, handler);
+        self.handlers.write().insert(topic.name, handler);
     }
 
     /// Handles one request.
@@ -57,7 +62,7 @@ impl AdminDispatcher {
     /// # Errors
     /// Returns a human-readable error message.
     pub(crate) async fn handle(&self, topic: &str, request: Bytes) -> Result<Bytes, String> {
-        let response = self.0.read().get(topic).map(|handler| handler(request));
+        let response = self.handlers.read().get(topic).map(|handler| handler(request));
         let unknown =
             || format!("the node is still starting, or too old for the request {topic:?}");
         response.ok_or_else(unknown)?.await
@@ -76,6 +81,23 @@ impl AdminDispatcher {
             writer.write_all(&response).await?;
         }
         Ok(())
+    }
+
+    /// Serves the only request of a caller that is not a member.
+    pub(crate) async fn serve_nonmember(
+        &self,
+        mut caller: InboundConnection,
+        frame: Frame,
+    ) -> io::Result<()> {
+        match codec::decode("request", &frame.body)? {
+            RequestV1::Admin { topic: ATTACH_TOPIC, payload } => {
+                self.attached.serve(caller, payload).await
+            }
+            RequestV1::Admin { topic, .. } if topic.starts_with("nonmember/") => {
+                caller.writer.write_all(&self.handle_frame(frame).await?).await
+            }
+            _ => Err(invalid_data("only a member may send this request")),
+        }
     }
 
     async fn handle_frame(&self, frame: Frame) -> io::Result<Bytes> {

@@ -58,7 +58,8 @@ impl<Response> Topic<(), Response> {
 }
 
 impl<Request, Response> Topic<Request, Response> {
-    /// Returns a topic. The names of the store's own begin with `raft/`.
+    /// Returns a topic. The names of the store's own begin with `raft/`, and of those that a node
+    /// may send without being a member, with `nonmember/`.
     pub const fn new(
         name: &'static str,
         request: Encoding<Request>,

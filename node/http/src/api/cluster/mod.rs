@@ -22,7 +22,7 @@ use hearthdb_server::request::node_state::NodeState;
 use hearthdb_server::request::problem::Problem;
 use hearthdb_server::status::cluster_state::Observation;
 use hearthdb_server::status::unready::Unready;
-use hearthdb_server::status::{search_indexes, table_scans};
+use hearthdb_server::status::{search_indexes, service, table_scans};
 use hearthdb_state::command::key::KeyRange;
 use hearthdb_state::state::policy::Action;
 
@@ -51,12 +51,13 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
         .all(|action| caller.authorize(action, "key", &KeyRange::prefix("")).is_ok());
     let describe =
         |unready: Unready| if may_read_log { unready.into_detail() } else { unready.reason };
-    let (status, mut table_scans, stale_release_nodes, mut tables, search_indexes) = tokio::join!(
+    let (status, mut table_scans, stale_release_nodes, mut tables, search_indexes, services) = tokio::join!(
         observe(&caller.node, describe),
         table_scans::query_members(store),
         table_scans::query_stale_members(store),
         table_scans::query_declared_tables(store),
         table_scans::query_lists(store, &search_indexes::TOPIC),
+        service::query_nodes(&caller.node, store),
     );
     let mut status = status?;
     let may_read =
@@ -73,7 +74,17 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
             "see the node's log".clone_into(&mut failure.error);
         }
     }
+    let (mut services, compute_nodes) = services;
+    status.compute_nodes = compute_nodes;
+    if !may_read_log {
+        let of_compute_nodes = status.compute_nodes.iter_mut().flat_map(|node| &mut node.service);
+        let all = services.values_mut().chain(of_compute_nodes);
+        for failure in all.flat_map(|service| &mut service.failures) {
+            (failure.request_id, failure.error) = (None, None);
+        }
+    }
     for member in &mut status.members {
+        member.service = services.remove(&member.id);
         member.tables = tables.remove(&member.id);
         member.tables.iter_mut().for_each(|tables| tables.retain(|table| may_read(table.clone())));
     }
@@ -82,7 +93,7 @@ pub async fn status(caller: Caller, uri: Uri) -> Result<Json<ClusterStatus>, Pro
     Ok(Json(ClusterStatus { unready_indexes, table_scans, stale_release_nodes, ..status }))
 }
 
-/// Returns the status without the indexes and the table scans, whose failures name keys.
+/// Returns the status without the indexes, the table scans and the services, whose failures name keys.
 pub(crate) async fn collect_status(node: &NodeState) -> Result<ClusterStatus, Problem> {
     observe(node, |unready| unready.reason).await
 }
@@ -145,6 +156,7 @@ async fn observe(
         table_scans: Vec::new(),
         search_indexes: Vec::new(),
         stale_release_nodes: Vec::new(),
+        compute_nodes: Vec::new(),
         members: reports
             .into_iter()
             .map(|report| to_member_json(report, highest_applied, quota.disk_free_min, &names))
@@ -190,6 +202,7 @@ fn to_member_json(
         application_version,
         unready_reason: None,
         tables: None,
+        service: None,
         level_max: status.feature_level_max,
         term: report.map(|report| report.term),
         last_log_index: report.map(|report| report.last_log_index),

@@ -211,7 +211,7 @@ impl LogReader {
     fn refresh_members(&mut self) {
         let names = match &self.member_filter {
             Some(name) => vec![name.clone()],
-            None => self.node.member_names(),
+            None => self.node.node_names(),
         };
         self.sources.retain(|source| names.contains(&source.name));
         for name in names {

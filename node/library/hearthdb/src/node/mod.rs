@@ -25,7 +25,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use hearthdb_http::routes;
 use hearthdb_monitoring::logs::recent::RecentLogs;
 use hearthdb_monitoring::registry;
-use hearthdb_raft::{CloseError, RaftStore};
+use hearthdb_raft::{CloseError, RaftStore, Uplink};
 use hearthdb_server::limits::StreamResources;
 use hearthdb_server::request::access::AccessControl;
 use hearthdb_server::request::diagnostics::Diagnostics;
@@ -182,6 +182,7 @@ pub(crate) async fn serve(
         &security,
         &stopped,
     )?);
+    compute_only::attach(&state, &options, http_address);
     let hangup = host.hangup.take();
     let supervisor = state.supervisor.clone();
     tokio::spawn(Arc::clone(&security).run_reloader(security_metrics, hangup, supervisor));
@@ -390,5 +391,10 @@ fn new_state(
     let backups = Arc::new(BackupTracker::new(interval, options.backup_age_max));
     let telemetry = Telemetry { registry, tracer, backups };
     let name = options.name.clone();
-    Ok(NodeState::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?)
+    let state = NodeState::new(name, access, hosting, streams, diagnostics, telemetry, timeouts)?;
+    if is_new {
+        let seeds = options.store.join.clone();
+        state.uplink.get_or_init(|| Uplink::new(&options.name, seeds, security.peers.clone()));
+    }
+    Ok(state)
 }

@@ -94,7 +94,7 @@ pub(super) fn publish_store(
     let etcd_limits = options.etcd_limits;
     store.serve_topic(ETCD_LIMITS_TOPIC, move |()| ready(Ok(etcd_limits)));
     scheduler.serve_members(store);
-    routes::serve_members(node, store);
+    routes::serve_members(node, store.topics());
     serve_reports(node, store);
     serve_backup_topics(node, store);
     tracing::info!(cluster_id, node_id = store.identity().node_id, "the store is open");

@@ -111,6 +111,7 @@ async fn errors_after_a_write_do_not_deny_it() {
             "missing" => Err(Error::not_found()),
             "gone" => Ok((StatusCode::GONE, Error::not_found()).into_response()),
             "own" => Ok(StatusCode::SERVICE_UNAVAILABLE.into_response()),
+            "text" => Ok((StatusCode::BAD_GATEWAY, "no mail server").into_response()),
             _ => panic!("a panic that this test expects"),
         }
     }
@@ -137,6 +138,18 @@ async fn errors_after_a_write_do_not_deny_it() {
     for (path, status) in [("nothing/own", 503), ("write/own", 503), ("nothing/gone", 410)] {
         assert_eq!(client.request(&format!("PUT /{path}"), &[], "").await.unwrap().status, status);
     }
+
+    // Every server error is recorded, also one that the handler has built itself.
+    let reply = client.request("PUT /nothing/text", &[], "").await.unwrap();
+    assert_eq!((reply.status, &*reply.text()), (502, "no mail server"));
+    let status = crate::api(&cluster, 0).get_json("v1/cluster").await.unwrap();
+    let service = &status["members"][0]["service"];
+    let failures = service["failures"].as_array().unwrap();
+    let counts = failures.iter().map(|it| format!("{}x{}", it["last_minute"], it["status"]));
+    assert_eq!(Vec::from_iter(counts), ["1x502", "2x503", "2x504", "1x500"]);
+    assert_eq!(failures[0]["request_id"], reply.header("hearth-request-id"));
+    assert_eq!(failures[0]["error"], "no mail server");
+    assert!(service["program"].is_null(), "{service}");
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! `hearth status`: lists the members and summarizes the cluster.
 
+mod service;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -41,7 +43,8 @@ const NAME_CHARS_MAX: usize = 36;
         The level in the summary is the cluster's feature level. Raise it with `hearth cluster \
         upgrade` after an upgrade.\n\n\
         Exits with code 1 if there is no quorum, a member is quarantined or has lost values or a \
-        damaged history, the node was removed, or the endpoints belong to different clusters. An \
+        damaged history, the node was removed, or the endpoints belong to different clusters. \
+        Requests that failed in the last minute, a node that lacks the cluster's local program, an \
         application that is not ready, a paused queue and a queue without a worker are reported, but \
         do not change the exit code.\n\
         With -o json: the response of GET /v1/cluster.")]
@@ -142,6 +145,7 @@ impl Status {
         if let Some(line) = describe_applications(cluster) {
             output.line(&escape_line(&line))?;
         }
+        service::print(cluster, output)?;
         for node in &cluster.stale_release_nodes {
             let text = "two later ones have started, so it runs no backfill or is not ready. Deploy the newest";
             output.alert(YELLOW, &format!("{node} RUNS A STALE RELEASE"), text)?;
