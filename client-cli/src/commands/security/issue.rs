@@ -16,7 +16,7 @@ use super::node::{
 };
 use crate::support::failure::Failure;
 use crate::support::output::{Format, Output};
-use crate::support::program::ProgramArgs;
+use crate::support::program::{DEFAULT_PROGRAM, ProgramArgs};
 use crate::support::{duration, private_files};
 
 /// Generates the directory for a new node, or renews the certificates of an existing node.
@@ -124,6 +124,12 @@ impl Issue {
                      start the node"
                 ))?;
                 output.line(&format!("\n  {} --config {config}\n", self.program.quoted()))?;
+                if self.program.path().ends_with(DEFAULT_PROGRAM) {
+                    output.line(
+                        "if the members have their own local program, first install it there, and \
+                         copy their compute.local_program_* settings into that file",
+                    )?;
+                }
             } else {
                 output.line(&format!(
                     "renewed {node_dir} until {ends_at}. Copy only server.crt, server.key, \
