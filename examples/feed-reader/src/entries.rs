@@ -1,6 +1,6 @@
 use axum::Json;
 use axum::extract::{Path, Query};
-use hearth::{Result, Search, Store, Table};
+use hearth::{Result, Search, SkipEmpty, Store, Table};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -40,8 +40,11 @@ pub struct Page {
     offset: Option<usize>,
 }
 
-pub async fn list(store: Store, Path(user): Path<u64>, page: Query<Page>) -> Result<Json<Value>> {
-    let Query(page) = page;
+pub async fn list(
+    store: Store,
+    Path(user): Path<u64>,
+    SkipEmpty(Query(page)): SkipEmpty<Query<Page>>, // A form's empty field is `None`.
+) -> Result<Json<Value>> {
     let query = LISTING.within(user).list(&store);
     let (hits, total) = query
         .when(page.text, |query, text| query.matching(text).as_you_type())

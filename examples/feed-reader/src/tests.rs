@@ -22,6 +22,7 @@ async fn a_page_has_the_changes_of_another_node() -> Result<(), BoxError> {
         client().put(url).content_type("application/json").send("true").map(|it| it.status())
     };
     assert_eq!(page("")?["total"], 56);
+    assert_eq!(page("tag=&feeds=&minutes_min=&read=&since=&sort=")?["total"], 56);
     assert_eq!(page("text=compiled&tag=languages")?["total"], 14);
     assert_eq!((star(2)?.as_u16(), star(1)?.as_u16()), (404, 200));
 

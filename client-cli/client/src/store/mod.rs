@@ -34,9 +34,9 @@ use hearthdb_store::backend::{
 };
 pub use hearthdb_store::{
     Add, Among, Argument, Blob, Bounds, ByName, ByValue, Code, Composite, Delete, Enqueue, Entry,
-    Error, Event, Events, Get, Id, Index, Insert, Key, List, Name, NamePart, NamePrefix, Outcome,
-    Put, QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction, TransactionPut,
-    Watch,
+    Error, Event, Events, Get, Id, Index, Insert, JobStep, Key, List, Name, NamePart, NamePrefix,
+    Outcome, Put, QueryResult, Queue, Result, Selection, Store, Table, ToName, Transaction,
+    TransactionPut, Watch,
 };
 
 use crate::client::Client;

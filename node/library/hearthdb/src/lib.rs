@@ -74,6 +74,7 @@ mod otlp;
 mod process;
 mod schema;
 pub mod settings;
+mod skip_empty;
 pub mod testing;
 #[doc(hidden)]
 pub mod unstable;
@@ -102,6 +103,7 @@ pub use jobs::worker::job::Job;
 pub use node::embedded::Node;
 #[cfg(feature = "otlp")]
 pub use otlp::layer::trace_layer;
+pub use skip_empty::SkipEmpty;
 #[cfg(feature = "tower-sessions")]
 pub use web_sessions::WebSessionStore;
 pub use {axum, clap, prometheus};
@@ -111,7 +113,7 @@ pub mod request {
     #[cfg(feature = "search")]
     pub use hearthdb_search::Find;
     pub use hearthdb_store::{
-        Add, Among, ByName, ByValue, Delete, Enqueue, Get, Insert, List, Put, Selection,
+        Add, Among, ByName, ByValue, Delete, Enqueue, Get, Insert, JobStep, List, Put, Selection,
         TransactionPut, Watch,
     };
 }

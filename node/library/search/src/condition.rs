@@ -2,8 +2,8 @@
 
 use std::ops::{Bound, Range};
 
-use hearthdb_model::index::PartType;
-use hearthdb_store::schema::ColumnShape;
+use hearthdb_model::index::{Cast, PartType};
+use hearthdb_store::schema::{ColumnShape, is_enum};
 use hearthdb_store::{Code, Error, Result};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -132,7 +132,10 @@ impl TypedColumn {
         start: Bound<&V>,
         end: Bound<&V>,
     ) -> Result<Option<Condition>> {
-        if !self.shape.variants.is_empty() {
+        let is_text = !matches!(self.column.field.cast, Some(Cast::Number | Cast::Time));
+        let is_variant =
+            |bound| matches!(bound, Bound::Included(it) | Bound::Excluded(it) if is_enum::<V>(it));
+        if !self.shape.variants.is_empty() || (is_text && (is_variant(start) || is_variant(end))) {
             return Err(self.invalid("is an enum, which sorts by name. Use one_of, not a range"));
         }
         let mut types = Vec::new();

@@ -84,7 +84,8 @@ impl<'a, T, K> Find<'a, T, K> {
     }
 
     /// Calls `apply` if there is a value, as for an optional parameter of a page:
-    /// `query.when(tag, |query, tag| query.equal("tags", tag))`.
+    /// `query.when(tag, |query, tag| query.equal("tags", tag))`. For the fields of an HTML form, which may be
+    /// empty, extract the parameters with `SkipEmpty`.
     pub fn when<V>(self, value: Option<V>, apply: impl FnOnce(Self, V) -> Self) -> Self {
         match value {
             Some(value) => apply(self, value),

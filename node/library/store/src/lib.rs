@@ -42,7 +42,7 @@ use std::sync::Arc;
 pub use argument::{Argument, Bounds};
 use axum_core::extract::FromRequestParts;
 pub use blob::Blob;
-pub use bulk::Among;
+pub use bulk::{Among, JobStep};
 pub use error::{Error, Result};
 pub use event::Event;
 pub use hearthdb_api::columns::ColumnType;

@@ -1,6 +1,7 @@
 //! Lists of a table or an index, from a store or within a transaction.
 
 use std::marker::PhantomData;
+use std::ops::Bound;
 use std::pin::pin;
 
 use bytes::Bytes;
@@ -16,7 +17,9 @@ use crate::backend::{
 use crate::name::{bounded, decode_name, key_text};
 use crate::read::{continue_list, count_of, first_page, page_limit};
 use crate::term::Term;
-use crate::{Argument, Bounds, ByName, ByValue, Entry, Name, Result, Selection, Store, ToName};
+use crate::{
+    Argument, Bounds, ByName, ByValue, Code, Entry, Error, Name, Result, Selection, Store, ToName,
+};
 
 const TOO_LARGE_REMEDY: &str = "Read it with `stream()`, or in pages with `limit` and `after`";
 
@@ -145,7 +148,9 @@ impl PageRequest {
 #[must_use = "a request does nothing until it is awaited"]
 pub struct List<T, K = String, S = Store, O = ByName> {
     pub(crate) source: S,
-    pub(crate) request: Result<PageRequest>,
+    request: Result<PageRequest>,
+    /// See [`Rows::lacks_none`](crate::selection::Rows::lacks_none). A bound excludes `None` in any case.
+    lacks_none: bool,
     pub(crate) limit: usize,
     pub(crate) table_prefix: String,
     term: Term,
@@ -154,11 +159,24 @@ pub struct List<T, K = String, S = Store, O = ByName> {
 
 impl<T, K, S, O> List<T, K, S, O> {
     pub(crate) fn new(source: S, selection: Selection<T, K, O>) -> Self {
+        let lacks_none = selection.rows.as_ref().is_ok_and(|rows| rows.lacks_none);
         let (request, table_prefix, term) = match selection.rows {
             Ok(rows) => (Ok(first_page(rows.range)), rows.table_prefix, rows.term),
             Err(error) => (Err(error), String::new(), Term::default()),
         };
-        Self { source, request, limit: usize::MAX, table_prefix, term, types: PhantomData }
+        let limit = usize::MAX;
+        Self { source, request, lacks_none, limit, table_prefix, term, types: PhantomData }
+    }
+
+    /// Returns the request, once all options are set.
+    pub(crate) fn take_request(&mut self) -> Result<PageRequest> {
+        if self.lacks_none && self.request.is_ok() {
+            let detail = "index query: the first field is an Option, and the rows in which it is None \
+                are not in the index. To list only the others, omit that Option from the type of the \
+                index. To list all, put a field that every row has before it";
+            return Err(Error::new(Code::InvalidParameter, detail).misuse());
+        }
+        std::mem::replace(&mut self.request, Ok(first_page(KeyRange::prefix(String::new()))))
     }
 
     fn with(mut self, change: impl FnOnce(&mut PageRequest)) -> Self {
@@ -192,9 +210,12 @@ impl<T, K: Name, S, V> List<T, K, S, ByValue<V>> {
     /// enums, which sort by their names, or if bounds with several fields would enclose a `None` that the
     /// upper bound does not admit. Select the leading fields with [`within`](crate::Index::within) then.
     pub fn range(self, values: impl Bounds<V, Value: Serialize>) -> Self {
-        let narrow =
-            |it: PageRequest| Ok(PageRequest { range: self.term.bounded(it.range, values)?, ..it });
-        Self { request: self.request.and_then(narrow), ..self }
+        let bounds = (values.start_bound(), values.end_bound());
+        let lacks_none = self.lacks_none && matches!(bounds, (Bound::Unbounded, Bound::Unbounded));
+        let narrow = |it: PageRequest| {
+            Ok(PageRequest { range: self.term.bounded::<V, _>(it.range, values)?, ..it })
+        };
+        Self { request: self.request.and_then(narrow), lacks_none, ..self }
     }
 
     /// Starts after the entry with this indexed value and this name, which need not exist.
@@ -225,15 +246,15 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
 
     /// Returns the number of entries that the list would have, in logarithmic time. For the total of
     /// all pages, omit `after`, `offset` and `limit`.
-    pub async fn count(self) -> Result<u64> {
-        let list = self.request?;
+    pub async fn count(mut self) -> Result<u64> {
+        let list = self.take_request()?;
         let request = PageRequest { is_local: list.is_local, ..count_of(list.remaining_range()) };
         Ok(self.source.count(request).await?.saturating_sub(list.offset).min(self.limit as u64))
     }
 
     /// Returns only the names, without reading or decoding the values.
-    pub async fn names(self) -> Result<Vec<K>> {
-        let request = PageRequest { projection: Projection::Keys, ..self.request? };
+    pub async fn names(mut self) -> Result<Vec<K>> {
+        let request = PageRequest { projection: Projection::Keys, ..self.take_request()? };
         let prefix_bytes = self.table_prefix.len();
         let listed = self.source.scan(request, self.limit).await?;
         decode_all(listed.entries.into_iter().map(|entry| decode_name(&entry.name, prefix_bytes)))
@@ -247,11 +268,11 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
         Ok(Self { limit: self.limit.min(1), ..self }.entries().await?.pop())
     }
 
-    pub(crate) async fn entries(self) -> Result<Vec<Entry<T, K>>>
+    pub(crate) async fn entries(mut self) -> Result<Vec<Entry<T, K>>>
     where
         T: DeserializeOwned,
     {
-        let request = self.request?;
+        let request = self.take_request()?;
         let prefix_bytes = self.table_prefix.len();
         let listed = self.source.scan(request, self.limit).await?;
         self.source.decode(listed.entries, |entry| entry.decode(prefix_bytes))

@@ -33,6 +33,8 @@ pub(crate) struct Rows {
     pub(crate) table_prefix: String,
     /// The text that precedes each value, in the order [`ByValue`].
     pub(crate) term: Term,
+    /// Whether their type includes the rows whose first field is `None`, which an index lacks.
+    pub(crate) lacks_none: bool,
 }
 
 impl<T, K, O> Selection<T, K, O> {
@@ -60,6 +62,7 @@ impl<T, K> From<Table<T, K>> for Selection<T, K, ByName> {
             range: KeyRange::prefix(table_prefix.clone()),
             table_prefix,
             term: Term::default(),
+            lacks_none: false,
         }))
     }
 }

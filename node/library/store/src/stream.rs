@@ -32,9 +32,9 @@ impl<T: DeserializeOwned + Send + 'static, K: Name, O> List<T, K, Store, O> {
     /// - [`Code::Overloaded`] if this process has 256 open streams of indexes with more than one page, or if
     ///   the rows that have changed during such a stream do not fit in the node's memory.
     /// - [`Code::PreconditionFailed`] if a remote store reads an index, and a part that it has passed changes.
-    pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
+    pub fn stream(mut self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin {
         let prefix_bytes = self.table_prefix.len();
-        let entries = self.request.and_then(|request| match request.range.definition()? {
+        let entries = self.take_request().and_then(|request| match request.range.definition()? {
             None => Ok(self.source.entries(request, self.limit).boxed()),
             Some(index) => Ok(index_entries(self.source, index, request, self.limit).boxed()),
         });

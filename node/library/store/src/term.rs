@@ -1,6 +1,8 @@
 //! Encodes the values of a query as the state machine encodes those of a row.
 
+use std::any::type_name;
 use std::fmt::Display;
+use std::mem::Discriminant;
 use std::ops::{Bound, RangeBounds};
 
 use hearthdb_model::index::{Cast, Field, PartType, append_text_prefix};
@@ -65,8 +67,8 @@ impl Term {
         Ok(prefix)
     }
 
-    /// Returns the part of `range` whose remaining fields are within `bounds`.
-    pub(crate) fn bounded<A: Serialize>(
+    /// Returns the part of `range` whose remaining fields, of the type `V`, are within `bounds`.
+    pub(crate) fn bounded<V, A: Serialize>(
         &self,
         range: KeyRange,
         bounds: impl RangeBounds<A>,
@@ -83,8 +85,8 @@ impl Term {
             Bound::Excluded(value) => range.before(self.complete(value)?),
             Bound::Unbounded => range,
         };
-        let lower = self.tagged_parts(bounds.start_bound())?;
-        let upper = self.tagged_parts(bounds.end_bound())?;
+        let lower = self.tagged_parts(bounds.start_bound(), is_enum_type::<V>())?;
+        let upper = self.tagged_parts(bounds.end_bound(), is_enum_type::<V>())?;
         let equal_parts =
             lower.iter().zip(&upper).take_while(|(lower, upper)| lower == upper).count();
         self.check_order(&lower, equal_parts)?;
@@ -104,11 +106,11 @@ impl Term {
     }
 
     /// Returns the [tagged](canonical::encode_tagged) JSON for each field of a bound.
-    fn tagged_parts<A: Serialize>(&self, bound: Bound<&A>) -> Result<Vec<Value>> {
+    fn tagged_parts<A: Serialize>(&self, bound: Bound<&A>, is_enum: bool) -> Result<Vec<Value>> {
         let (Bound::Included(value) | Bound::Excluded(value)) = bound else {
             return Ok(Vec::new());
         };
-        let json = canonical::encode_tagged(value).map_err(invalid)?;
+        let json = canonical::encode_tagged(value, is_enum).map_err(invalid)?;
         let mut value: Value = serde_json::from_str(&json).map_err(invalid)?;
         Ok(match value.as_array_mut().filter(|_| self.fields_left.len() > 1) {
             Some(parts) => std::mem::take(parts),
@@ -160,6 +162,19 @@ impl Term {
         }
         Ok(())
     }
+}
+
+/// Recognizes an enum whatever its `Serialize` does. Only an enum has a discriminant of several bytes. Those of
+/// the standard library, such as `Option` and `Cow`, merely wrap a value.
+fn is_enum_type<V>() -> bool {
+    let is_wrapper = ["core::", "alloc::"].iter().any(|it| type_name::<V>().starts_with(it));
+    size_of::<V>() == 1 || (size_of::<Discriminant<V>>() > 1 && !is_wrapper)
+}
+
+/// Returns whether `value` is an enum that is stored as a string, and so does not sort like that.
+pub fn is_enum<V: Serialize>(value: &V) -> bool {
+    let json = canonical::encode_tagged(value, is_enum_type::<V>());
+    json.is_ok_and(|json| json.trim_prefix(r#"{"Some":"#).starts_with(r#"{"Variant":"#))
 }
 
 /// Unlike `serde_json`, this refuses a NaN or an infinity, instead of writing null.

@@ -40,7 +40,6 @@ mod tenure;
 pub(crate) mod watchdog;
 pub(crate) mod worker;
 
-use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,7 +58,6 @@ use crate::config::options::NodeOptions;
 use crate::jobs::schedule::{ScheduleDeclaration, ScheduleRunner};
 use crate::jobs::singleton::Singleton;
 use crate::jobs::worker::Worker;
-use crate::schema::release::EXECUTABLE_HASH;
 
 /// Maximum time for which an interrupted queue or singleton waits for a spare voter.
 const SPARE_WAIT_MS_MAX: u64 = 30_000;
@@ -81,8 +79,6 @@ pub(crate) struct Jobs {
     singletons: Vec<Singleton>,
     workers: Vec<Worker>,
     schedules: Vec<ScheduleRunner>,
-    /// A hash of the executable and the version.
-    build: u64,
 }
 
 impl Jobs {
@@ -94,7 +90,7 @@ impl Jobs {
         singleton::validate(&singletons)?;
         worker::validate(&workers)?;
         let schedules = ScheduleRunner::prepare(schedules, &options.store.clock_shift)?;
-        Ok(Self { singletons, workers, schedules, build: 0 })
+        Ok(Self { singletons, workers, schedules })
     }
 
     pub(crate) fn prepare(
@@ -102,7 +98,7 @@ impl Jobs {
         node: &NodeState,
         options: &NodeOptions,
     ) -> anyhow::Result<Self> {
-        let Self { mut singletons, mut workers, schedules, .. } =
+        let Self { mut singletons, mut workers, schedules } =
             Self::validate(declarations, options)?;
         // Such a node does not know the jobs of its application.
         if !options.is_store_only {
@@ -120,10 +116,7 @@ impl Jobs {
             singletons.clear();
             workers.clear();
         }
-        let version = options.store.application.as_ref().map(|application| &application.version);
-        let executable = (!workers.is_empty()).then(|| *EXECUTABLE_HASH);
-        let build = BuildHasherDefault::<DefaultHasher>::new().hash_one((executable, version));
-        Ok(Self { singletons, workers, schedules, build })
+        Ok(Self { singletons, workers, schedules })
     }
 
     /// Spawns the tasks of the jobs, which end when the node stops.
@@ -132,9 +125,8 @@ impl Jobs {
         let status =
             supervisor.restarting("schedule status", host.clone(), schedule::cursor::supervise);
         let mut tasks = vec![tokio::spawn(status)];
-        let build = self.build;
         for worker in self.workers {
-            let start = move |host| worker.clone().run(host, build);
+            let start = move |host| worker.clone().run(host);
             tasks.push(tokio::spawn(supervisor.restarting("queue worker", host.clone(), start)));
         }
         for mut schedule in self.schedules {

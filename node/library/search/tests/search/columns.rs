@@ -53,6 +53,17 @@ async fn rows_that_are_too_large_to_sort_in_memory_keep_their_order() -> Result<
 
 #[tokio::test]
 async fn a_wrong_column_or_value_is_an_error() {
+    #[derive(Debug, Clone, Serialize)]
+    #[serde(into = "String")]
+    enum Level {
+        Low,
+        High,
+    }
+    impl From<Level> for String {
+        fn from(level: Level) -> Self {
+            format!("{level:?}")
+        }
+    }
     let cluster = start(1).await;
     let list = || TEXT.list(&cluster.store(0));
     for (request, expected) in [
@@ -63,6 +74,7 @@ async fn a_wrong_column_or_value_is_an_error() {
         (list().equal("status", "Opened"), r#"its values are ["Open", "Done", "Late"]"#),
         (list().none_of("status", [1]), "it holds strings"),
         (list().range("status", Status::Open..), "is an enum"),
+        (list().range("title", Level::Low..Level::High), "is an enum"),
         (list().equal("priority", "1"), r#"cannot be compared with "1": it holds integers"#),
         (list().equal("priority", 1.5), "must be a string, an integer"),
         (list().equal("priority", None::<i64>), "Use `when`"),

@@ -3,24 +3,24 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use bytes::Bytes;
 use hearthdb_model::index::IndexDefinition;
 use hearthdb_model::limits::{TRANSACTION_BYTES_MAX, TRANSACTION_READS_MAX};
 
 use crate::backend::{KeyRange, PageRequest, Progress, Projection};
-use crate::bulk::Site;
-use crate::bulk::job::{CallProgress, Fingerprint, JobCall, JobContext, Position, hash};
+use crate::bulk::job::{CHOICES, JobCall, Retry};
 use crate::bulk::pages::{DELETE_STEP_ROWS, PageCursor, Pages, STEP_ROWS};
+use crate::bulk::record::{CallProgress, Fingerprint, Position, hash};
 use crate::packed_keys::PackedKeys;
-use crate::queue::layout::JobRow;
 use crate::transaction::positions::index_position;
 use crate::transaction::run::RETRY_TIME_MAX;
 use crate::{Code, Error, Outcome, Result, Store, Transaction};
 
 const TOO_LARGE: &str = "It does not fit in one transaction, by its size, its time or its conflicts, \
     so an interruption could leave it half done. Run it in a job, which continues where it has \
-    stopped: declare `.worker(QUEUE, 1, async |job: Job, payload| { job.store().list(…).for_each(…)\
-    .await.map(drop) })`, and call `tx.enqueue(QUEUE, &payload)` here. Or make the closure skip the \
-    rows that it has changed";
+    stopped: declare `.worker(QUEUE, 1, async |job: Job, payload| { job.store().list(…)\
+    .once(\"name\").for_each(…).await.map(drop) })`, and call `tx.enqueue(QUEUE, &payload)` here. Or \
+    make the closure skip the rows that it has changed";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -38,6 +38,7 @@ pub(super) struct Target {
     pub(super) prefix_bytes: usize,
     /// The only keys to visit, in that order.
     pub(super) keys: Option<Vec<String>>,
+    pub(super) retry: Retry,
 }
 
 impl Target {
@@ -61,16 +62,12 @@ impl Target {
     }
 
     /// Stored records have these hashes, so their inputs are frozen.
-    fn fingerprint(&self, kind: Kind, site: Site) -> Result<Fingerprint> {
+    fn fingerprint(&self, kind: Kind) -> Result<Fingerprint> {
         let KeyRange { index, prefix, start, end, .. } = self.request.remaining_range();
         let list = hash(&(kind == Kind::Delete, index, prefix))?;
         let limit = (self.limit != usize::MAX).then_some(self.limit);
         let options = (self.request.is_reverse, self.request.offset, limit);
-        Ok(Fingerprint {
-            list,
-            call: Some(hash(&(list, start, end, options, &self.keys))?),
-            site: Some(hash(&(site.file(), site.line(), site.column()))?),
-        })
+        Ok(Fingerprint { list, call: hash(&(list, start, end, options, &self.keys))? })
     }
 
     /// Reads the keys of the list, or of the `window` that an earlier attempt has read. Also returns the window.
@@ -105,6 +102,9 @@ impl Target {
 pub(super) enum PageError {
     /// The closure or one of its reads has failed.
     Rows(Error),
+    /// The closure was not safe to repeat, but a new second began meanwhile. One that stores the time in whole
+    /// seconds would otherwise fail now and then.
+    ClockTick(Error),
     Transaction(Error),
 }
 
@@ -121,13 +121,21 @@ pub(super) struct Visited {
     pub(super) keys: usize,
     /// The number of those whose rows were still in the list.
     pub(super) rows: u64,
+    /// Whether its writes have passed a second run of the closure.
+    pub(super) is_checked: bool,
 }
 
 /// The state that all transactions of a call share.
 struct Scope {
     range: KeyRange,
     index: Option<IndexDefinition>,
-    job: JobContext,
+    job: Option<JobCall>,
+}
+
+impl Scope {
+    fn is_recorded(&self) -> bool {
+        self.job.as_ref().is_some_and(JobCall::is_recorded)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -159,14 +167,20 @@ pub(super) struct BulkChange {
     window: Option<[String; 2]>,
     /// Including those of earlier attempts.
     rows_done: u64,
+    /// Whether any transaction [was checked](Visited::is_checked).
+    is_checked: bool,
+    /// Whether the current transaction is a repetition after a [`PageError::ClockTick`].
+    follows_tick: bool,
 }
 
 impl BulkChange {
-    pub(super) async fn begin(mut target: Target, kind: Kind, site: Site) -> Result<Self> {
+    pub(super) async fn begin(mut target: Target, kind: Kind) -> Result<Self> {
         // A call within the closure of a transaction must not count as one of the job's.
         target.store.backend()?;
-        let (job, progress) = JobContext::enter(&target.store, || target.fingerprint(kind, site))?;
-        let store = job.call().map_or(&target.store, JobCall::store).current();
+        let fingerprint = || target.fingerprint(kind);
+        let (job, progress) =
+            JobCall::begin(&target.store, &target.retry, target.is_counted(), fingerprint).await?;
+        let store = job.as_ref().and_then(JobCall::store).unwrap_or(&target.store).current();
         if target.request.range.unicode.is_some() {
             let request = target.request.clone();
             target.request = store.read_snapshot(async move |tx| tx.resolve(request).await).await?;
@@ -187,6 +201,8 @@ impl BulkChange {
             last: String::new(),
             window: None,
             rows_done: 0,
+            is_checked: false,
+            follows_tick: false,
         };
         match progress {
             CallProgress::New => {
@@ -219,14 +235,14 @@ impl BulkChange {
             bytes += key.len();
             self.pages.keys.push(key);
         }
-        if self.pages.keys.is_empty() && !self.scope.job.is_recorded() {
+        if self.pages.keys.is_empty() && !self.scope.is_recorded() {
             self.phase = Phase::Done;
         } else if self.keys.is_empty() {
             self.phase = Phase::Whole;
         }
     }
 
-    /// Puts the keys of a job's call into their own order. Unlike a position in an index, a key cannot move
+    /// Puts the keys of a named call into their own order. Unlike a position in an index, a key cannot move
     /// from one side of the recorded position to the other.
     async fn sort_keys(&mut self) {
         std::mem::take(&mut self.pages.keys).into_iter().for_each(|key| self.keys.push(key));
@@ -247,7 +263,7 @@ impl BulkChange {
     /// Returns the next transaction. Pass its result to [`BulkChange::record`].
     pub(super) async fn next_page(&mut self) -> Result<Option<BulkPage>> {
         if self.phase == Phase::Dividing {
-            if self.scope.job.is_recorded() {
+            if self.scope.is_recorded() {
                 self.sort_keys().await;
             }
             self.phase = Phase::Pages;
@@ -259,7 +275,7 @@ impl BulkChange {
         let keys = match self.phase {
             Phase::Done => return Ok(None),
             Phase::Whole => &self.pages.keys[..],
-            // Even without keys, a job records the completion.
+            // Even without keys, a named call records its completion.
             Phase::Dividing | Phase::Pages => self.pages.current().unwrap_or_default(),
         };
         let is_last = self.keys.is_empty() && keys.len() == self.pages.keys.len();
@@ -270,7 +286,7 @@ impl BulkChange {
             window: self.window.clone(),
         };
         let is_whole = self.phase == Phase::Whole;
-        let time_left = self.scope.job.call().filter(|_| is_whole).map(JobCall::time_left);
+        let time_left = self.scope.job.as_ref().filter(|_| is_whole).map(JobCall::time_left);
         Ok(Some(BulkPage {
             keys: keys.into(),
             prefix_bytes: self.prefix_bytes,
@@ -279,23 +295,32 @@ impl BulkChange {
             // The rest is for pages, without which a short timeout would never let the job progress.
             deadline: time_left.and_then(|time| Instant::now().checked_add(time / 2)),
             is_last,
+            is_first_check: !self.is_checked,
             step_rows: self.pages.step_rows,
-            position: self.scope.job.is_recorded().then(position),
+            position: self.scope.is_recorded().then(position),
         }))
     }
 
     /// Takes the result of the current transaction.
     pub(super) fn record(&mut self, result: Result<Visited, PageError>) -> Result<()> {
         let is_whole = self.phase == Phase::Whole;
+        let follows_tick = std::mem::take(&mut self.follows_tick);
         let (error, may_fit_in_parts) = match result {
-            Ok(Visited { keys, rows }) => {
+            Ok(Visited { keys, rows, is_checked }) => {
                 self.rows_done += rows;
+                self.is_checked |= is_checked;
                 self.pages.advance(keys);
                 if is_whole || (self.keys.is_empty() && self.pages.current().is_none()) {
                     self.phase = Phase::Done;
                 }
                 return Ok(());
             }
+            Err(PageError::ClockTick(_)) if !follows_tick => {
+                self.follows_tick = true;
+                return Ok(());
+            }
+            // Fewer rows take less than a second.
+            Err(PageError::ClockTick(error)) => (error, true),
             // The application's own errors, and a value that is too large, may have the codes of the limits.
             Err(PageError::Rows(error)) if is_whole && error.response_code() != Code::Internal => {
                 (error, false)
@@ -327,9 +352,6 @@ impl BulkChange {
 
     /// Returns the number of visited rows.
     pub(super) fn finish(self) -> u64 {
-        if let Some(call) = self.scope.job.call() {
-            call.finish();
-        }
         self.rows_done
     }
 }
@@ -344,6 +366,8 @@ pub(super) struct BulkPage {
     deadline: Option<Instant>,
     /// Whether no key follows `keys`.
     is_last: bool,
+    /// Whether no earlier transaction [was checked](Visited::is_checked).
+    pub(super) is_first_check: bool,
     step_rows: usize,
     /// The job's progress, without this page's rows and its last key.
     position: Option<Position>,
@@ -359,37 +383,30 @@ impl BulkPage {
         if self.is_whole { cursor.whole() } else { cursor }
     }
 
-    pub(super) fn is_recorded(&self) -> bool {
-        self.position.is_some()
-    }
-
-    pub(super) fn unrecorded(self) -> Self {
-        Self { position: None, ..self }
-    }
-
-    /// Returns the row of the call's job, if it has one. See [`JobCall::read_claim`].
-    pub(super) async fn read_claim(&self, tx: &Transaction) -> Result<Option<JobRow>> {
-        match self.scope.job.call() {
+    /// See [`JobCall::read_claim`].
+    pub(super) async fn read_claim(&self, tx: &Transaction) -> Result<Option<Bytes>> {
+        match &self.scope.job {
             Some(call) => call.read_claim(tx).await,
             None => Ok(None),
         }
     }
 
     /// Returns why this transaction must be safe to repeat, with the remedy.
-    pub(super) fn reason_to_check(&self, claim: Option<&JobRow>) -> Option<&'static str> {
-        let is_safe = self.is_whole || (self.is_recorded() && claim.is_some());
-        self.scope.job.obstacle().or((!is_safe).then_some(TOO_LARGE))
+    pub(super) fn reason_to_check(&self) -> Option<&'static str> {
+        match &self.scope.job {
+            Some(call) => call.must_be_repeatable.then_some(CHOICES),
+            None => (!self.is_whole).then_some(TOO_LARGE),
+        }
     }
 
     /// Writes the progress after this transaction.
-    pub(super) fn record(
+    pub(super) async fn record(
         &self,
         tx: &Transaction,
-        claim: Option<JobRow>,
+        claim: Option<Bytes>,
         visited: Visited,
     ) -> Result<()> {
-        let (Some(call), Some(claim), Some(position)) =
-            (self.scope.job.call(), claim, &self.position)
+        let (Some(call), Some(claim), Some(position)) = (&self.scope.job, claim, &self.position)
         else {
             return Ok(());
         };
@@ -401,7 +418,7 @@ impl BulkPage {
             }
             None => CallProgress::Done(rows),
         };
-        call.record(tx, claim, progress)
+        call.record(tx, &claim, progress).await
     }
 
     /// Returns the key at `position`, if its row still exists and is in the range.

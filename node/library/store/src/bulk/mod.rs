@@ -2,22 +2,26 @@
 //!
 //! | The call | Commits | A repetition is safe because |
 //! |---|---|---|
-//! | Fits in one transaction | atomically | all rows were changed, or none |
-//! | Is in a [`job`] | its position or its completion with each transaction | it continues there |
-//! | Is any other | in pages | each page has passed a second run of the closure |
+//! | Has a name in a [`job`] | its position or its completion with each transaction | it continues there |
+//! | Has `each_attempt` in a job | atomically, or in pages | the application says so |
+//! | Fits in one transaction, outside a job | atomically | all rows were changed, or none |
+//! | Is any other | atomically, or in pages | each transaction has passed a second run of the closure |
 
 mod change;
 pub(crate) mod job;
 pub(crate) mod pages;
+mod record;
 
+use std::fmt::Display;
 use std::marker::PhantomData;
-use std::panic::Location;
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::bulk::change::{BulkChange, BulkPage, Kind, PageError, Target, Visited};
+use crate::bulk::job::Retry;
 use crate::name::{decode_name, key_text};
 use crate::value::canonical;
 use crate::{Code, Error, Key, List, Name, Result, Store, Table, ToName, Transaction};
@@ -47,39 +51,36 @@ impl<T, K: Name, O> List<T, K, Store, O> {
     /// it must have no other effect.
     ///
     /// If the change fits the limits of one transaction, it is atomic. A larger one commits pages of up to 50
-    /// rows, which give way to other writes, or of up to 1,000 while the cluster is idle:
+    /// rows, which give way to other writes, or of up to 1,000 while the cluster is idle. It must then be *safe
+    /// to repeat*: each changed row has left the list, or a second run of `change` alters nothing. A page is
+    /// checked for that before it commits.
     ///
-    /// - In a job, each commit records how far the call has got. The next attempt continues there, in the order
-    ///   of the keys, and a call that has finished only returns its number again.
-    /// - Elsewhere, the change must be safe to repeat: each changed row has left the list, or a second run of
-    ///   `change` alters nothing. A page is checked for that before it commits.
-    ///
-    /// `docs/applications/transactions.md` says how the calls of a job are told apart.
+    /// A job may run again, so its call says what happens then, with [`List::once`] or [`List::each_attempt`]. A
+    /// call with neither starts again. Whatever its size, it must be safe to repeat, have no `offset` or
+    /// `limit`, and be in an attempt that does not use `once`.
     ///
     /// # Errors
     /// The first error of `change` or of a transaction ends it. [`Error::rows_done`] has the number of
     /// rows that were committed before. Besides:
-    /// - [`Code::InvalidBody`] if a page is not safe to repeat, and no job records it.
+    /// - [`Code::InvalidBody`] if it breaks one of those rules.
     /// - [`Code::LockLost`] if the attempt of its job has ended.
     /// - [`Code::ResultTooLarge`], before any change, if even the differences between the keys do not fit in
     ///   the node's memory.
-    #[track_caller]
     pub fn for_each<F>(self, change: F) -> impl Future<Output = Result<u64>>
     where
         T: Serialize + DeserializeOwned,
         F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
     {
-        for_each::<T, K, F>(self.into_target(), Location::caller(), change)
+        for_each::<T, K, F>(self.into_target(), change)
     }
 
     /// Deletes the rows, and returns their number. This is `DELETE … WHERE`, for any number of rows.
     ///
-    /// It follows the rules of [`List::for_each`]: it is atomic if it fits in one transaction, a job continues
-    /// it, and it leaves the rows that were added after its start. It decodes no row, and beside requests, its
+    /// It follows the rules of [`List::for_each`]: it is atomic if it fits in one transaction,
+    /// and it leaves the rows that were added after its start. It decodes no row, and beside requests, its
     /// pages have up to 500 rows.
-    #[track_caller]
     pub fn delete(self) -> impl Future<Output = Result<u64>> {
-        delete(self.into_target(), Location::caller())
+        delete(self.into_target())
     }
 
     /// Selects the rows of this list that have one of `names`, to change or delete them. This is
@@ -106,13 +107,45 @@ impl<T, K: Name, O> List<T, K, Store, O> {
         Among { target, types: PhantomData }
     }
 
-    fn into_target(self) -> Result<Target> {
+    /// Names a job's `for_each` or `delete`, which then changes each row once over all attempts of that job.
+    ///
+    /// ```
+    /// # use hearth::{Job, Result, Table};
+    /// const BALANCES: Table<i64, u64> = Table::new("balances/");
+    ///
+    /// async fn pay_bonus(job: Job, bonus: i64) -> Result<()> {
+    ///     job.store().list(BALANCES).once("bonus").for_each(async |_tx, _user, cents| {
+    ///         *cents += bonus;
+    ///         Ok(())
+    ///     }).await?;
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// Each commit records how far the call has got. In the next attempt, the call with this name continues
+    /// there, in the order of the keys, or only returns its number again if it has finished.
+    ///
+    /// A name has 1 to 1,024 bytes, and a job may have any number of them. The call fails with
+    /// [`Code::InvalidBody`] outside a job, if this attempt has used the name or has made a call with neither
+    /// `once` nor [`each_attempt`](List::each_attempt), or if an earlier attempt gave the name to another list.
+    pub fn once(self, name: impl Display) -> JobStep<T, K> {
+        JobStep::new(self.into_target(), Retry::Once(name.to_string()))
+    }
+
+    /// Says that a job's `for_each` or `delete` starts again in each attempt, like the job's other code. It need
+    /// not be safe to repeat. Outside a job, this has no effect.
+    pub fn each_attempt(self) -> JobStep<T, K> {
+        JobStep::new(self.into_target(), Retry::EachAttempt)
+    }
+
+    fn into_target(mut self) -> Result<Target> {
         Ok(Target {
+            request: self.take_request()?,
             store: self.source,
-            request: self.request?,
             limit: self.limit,
             prefix_bytes: self.table_prefix.len(),
             keys: None,
+            retry: Retry::Unstated,
         })
     }
 }
@@ -127,44 +160,119 @@ pub struct Among<T, K = String> {
 
 impl<T, K: Name> Among<T, K> {
     /// See [`List::for_each`].
-    #[track_caller]
     pub fn for_each<F>(self, change: F) -> impl Future<Output = Result<u64>>
     where
         T: Serialize + DeserializeOwned,
         F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
     {
-        for_each::<T, K, F>(self.target, Location::caller(), change)
+        for_each::<T, K, F>(self.target, change)
     }
 
     /// See [`List::delete`].
-    #[track_caller]
     pub fn delete(self) -> impl Future<Output = Result<u64>> {
-        delete(self.target, Location::caller())
+        delete(self.target)
+    }
+
+    /// See [`List::once`].
+    pub fn once(self, name: impl Display) -> JobStep<T, K> {
+        JobStep::new(self.target, Retry::Once(name.to_string()))
+    }
+
+    /// See [`List::each_attempt`].
+    pub fn each_attempt(self) -> JobStep<T, K> {
+        JobStep::new(self.target, Retry::EachAttempt)
     }
 }
 
-/// The place of a call in the application's source.
-type Site = &'static Location<'static>;
+/// The rows of a job's call, from [`List::once`] or [`List::each_attempt`].
+#[derive(Debug)]
+#[must_use = "call `for_each` or `delete`"]
+pub struct JobStep<T, K = String> {
+    target: Result<Target>,
+    types: PhantomData<fn() -> (T, K)>,
+}
 
-async fn for_each<T, K, F>(target: Result<Target>, site: Site, change: F) -> Result<u64>
+impl<T, K: Name> JobStep<T, K> {
+    fn new(target: Result<Target>, retry: Retry) -> Self {
+        Self { target: target.map(|target| Target { retry, ..target }), types: PhantomData }
+    }
+
+    /// See [`List::for_each`].
+    pub fn for_each<F>(self, change: F) -> impl Future<Output = Result<u64>>
+    where
+        T: Serialize + DeserializeOwned,
+        F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+    {
+        for_each::<T, K, F>(self.target, change)
+    }
+
+    /// See [`List::delete`].
+    pub fn delete(self) -> impl Future<Output = Result<u64>> {
+        delete(self.target)
+    }
+}
+
+async fn for_each<T, K, F>(target: Result<Target>, change: F) -> Result<u64>
 where
     T: Serialize + DeserializeOwned,
     K: Name,
     F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
 {
-    let mut bulk = BulkChange::begin(target?, Kind::ForEach, site).await?;
+    let mut bulk = BulkChange::begin(target?, Kind::ForEach).await?;
     while let Some(page) = bulk.next_page().await? {
         let change = change.clone();
-        let result = bulk.store.run(page.progress(), async move |tx| {
-            change_page::<T, K, F>(tx, &page, change).await.map_err(PageError::Rows)
-        });
+        let result = bulk
+            .store
+            .run(page.progress(), async move |tx| change_page::<T, K, F>(tx, &page, change).await);
         let result = result.await;
         bulk.record(result)?;
     }
     Ok(bulk.finish())
 }
 
-async fn change_page<T, K, F>(tx: &Transaction, page: &BulkPage, change: F) -> Result<Visited>
+async fn change_page<T, K, F>(
+    tx: &Transaction,
+    page: &BulkPage,
+    change: F,
+) -> Result<Visited, PageError>
+where
+    T: Serialize + DeserializeOwned,
+    K: Name,
+    F: AsyncFnOnce(&Transaction, K, &mut T) -> Result<()> + Clone,
+{
+    let started_s = wall_clock_s();
+    let first_run = run_once::<T, K, F>(tx, page, change.clone()).await;
+    let (visited, written) = first_run.map_err(PageError::Rows)?;
+    let Some(reason) = page.reason_to_check().filter(|_| !written.is_empty()) else {
+        return Ok(visited);
+    };
+    if page.is_first_check {
+        // A closure that stores milliseconds fails here, and not on whichever page sees them change.
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let trial = tx.begin_trial().map_err(PageError::Rows)?;
+    let changed_row = run_again::<T, K, F>(tx, page, written, change).await;
+    let other_effect = tx.end_trial(trial).await;
+    let changed_row = changed_row.map_err(PageError::Rows)?;
+    match changed_row.or(other_effect.map_err(PageError::Rows)?) {
+        None => Ok(Visited { is_checked: true, ..visited }),
+        Some(effect) if wall_clock_s() == started_s => {
+            Err(PageError::Rows(not_repeatable(&effect, reason)))
+        }
+        Some(effect) => Err(PageError::ClockTick(not_repeatable(&effect, reason))),
+    }
+}
+
+fn wall_clock_s() -> u64 {
+    UNIX_EPOCH.elapsed().map_or(0, |time| time.as_secs())
+}
+
+/// Runs `change` for the rows of `page`, and records that. Also returns the positions at which it has written.
+async fn run_once<T, K, F>(
+    tx: &Transaction,
+    page: &BulkPage,
+    change: F,
+) -> Result<(Visited, Vec<usize>)>
 where
     T: Serialize + DeserializeOwned,
     K: Name,
@@ -186,17 +294,9 @@ where
         }
         rows += 1;
     }
-    if let Some(reason) = page.reason_to_check(claim.as_ref()).filter(|_| !written.is_empty()) {
-        let trial = tx.begin_trial()?;
-        let changed_row = run_again::<T, K, F>(tx, page, written, change).await;
-        let other_effect = tx.end_trial(trial).await;
-        if let Some(effect) = changed_row?.or(other_effect?) {
-            return Err(not_repeatable(&effect, reason));
-        }
-    }
-    let visited = Visited { keys: cursor.visited(), rows };
-    page.record(tx, claim, visited)?;
-    Ok(visited)
+    let visited = Visited { keys: cursor.visited(), rows, is_checked: false };
+    page.record(tx, claim, visited).await?;
+    Ok((visited, written))
 }
 
 /// Runs `change` for the rows at `positions` that are still in the list. Describes the first that it changes.
@@ -236,32 +336,16 @@ fn not_repeatable(effect: &str, reason: &str) -> Error {
     Error::new(Code::InvalidBody, detail).misuse()
 }
 
-async fn delete(target: Result<Target>, site: Site) -> Result<u64> {
-    let target = target?;
-    // With a limit, a second call would delete further rows.
-    let is_repeatable = target.limit == usize::MAX;
-    let mut bulk = BulkChange::begin(target, Kind::Delete, site).await?;
+async fn delete(target: Result<Target>) -> Result<u64> {
+    let mut bulk = BulkChange::begin(target?, Kind::Delete).await?;
     while let Some(page) = bulk.next_page().await? {
-        let is_recorded = page.is_recorded();
-        let result = match commit_deletes(&bulk.store, page.clone()).await {
-            // A job must be able to free space.
-            Err(PageError::Transaction(error))
-                if is_recorded && is_repeatable && error.code() == Code::StorageFull =>
-            {
-                commit_deletes(&bulk.store, page.unrecorded()).await
-            }
-            result => result,
-        };
+        let result = bulk.store.run(page.progress(), async move |tx| {
+            delete_page(tx, &page).await.map_err(PageError::Rows)
+        });
+        let result = result.await;
         bulk.record(result)?;
     }
     Ok(bulk.finish())
-}
-
-async fn commit_deletes(store: &Store, page: BulkPage) -> Result<Visited, PageError> {
-    let transaction = store.run(page.progress(), async move |tx| {
-        delete_page(tx, &page).await.map_err(PageError::Rows)
-    });
-    transaction.await
 }
 
 async fn delete_page(tx: &Transaction, page: &BulkPage) -> Result<Visited> {
@@ -273,8 +357,8 @@ async fn delete_page(tx: &Transaction, page: &BulkPage) -> Result<Visited> {
         tx.delete(whole_key::<()>(key));
         rows += 1;
     }
-    let visited = Visited { keys: cursor.visited(), rows };
-    page.record(tx, claim, visited)?;
+    let visited = Visited { keys: cursor.visited(), rows, is_checked: false };
+    page.record(tx, claim, visited).await?;
     Ok(visited)
 }
 

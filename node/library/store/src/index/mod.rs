@@ -6,6 +6,7 @@ pub(crate) mod probe;
 mod tests;
 pub(crate) mod violations;
 
+use std::any::type_name;
 use std::fmt;
 use std::marker::PhantomData;
 
@@ -63,8 +64,8 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// | `::number` | floats, decimals, and strings that hold a number | by exact decimal value |
 /// | `::lower` | strings | ignores the case of every letter |
 ///
-/// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. In
-/// later fields, `None` sorts first, a range includes it only as its bound, and the row is never a duplicate.
+/// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. If it
+/// has one, a list without a bound fails, because it would lack those rows. In later fields, `None` sorts first, a range includes it only as its bound, and the row is never a duplicate.
 ///
 /// # Errors
 /// A query fails with [`Code::IndexUnavailable`] unless the index has been declared and built. A write
@@ -129,7 +130,9 @@ impl<T, K, V> Index<T, K, V> {
             let definition = self.definition().map_err(|it| Error::new(Code::Internal, it))?;
             let range =
                 KeyRange::of_index(definition, validate("index query", prefix(&term)?.into())?);
-            Ok(Rows { range, table_prefix: self.table.prefix().to_owned(), term })
+            let is_option = type_name::<V>().trim_prefix('(').starts_with("core::option::Option<");
+            let lacks_none = is_option && range.prefix.is_empty();
+            Ok(Rows { range, table_prefix: self.table.prefix().to_owned(), term, lacks_none })
         }))
     }
 }

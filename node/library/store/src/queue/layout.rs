@@ -17,6 +17,8 @@
 //! Level 11 adds two rows that are not jobs. No job starts while `paused` exists. `keys/KEY` has, as a
 //! JSON string, the [`JobLocation`] at which the latest job with that key waits, or last waited. It is
 //! deleted when that job ends, and a job that it no longer names does not start again.
+//!
+//! Level 14 adds `steps/ID/FOLDER/NAME`, with the progress of a job's named calls beyond those in its row.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -227,6 +229,23 @@ impl<'a> QueueKeys<'a> {
         format!("{QUEUE_PREFIX}{}/keys/{}", self.0, utf8_percent_encode(job_key, NON_ALPHANUMERIC))
     }
 
+    /// Returns the prefix of the steps that do not fit in the rows of their jobs.
+    pub fn steps(self) -> String {
+        self.prefix() + "steps/"
+    }
+
+    /// Returns the prefix of the steps of one job.
+    pub fn steps_of(self, job: Id, folder: Id) -> String {
+        format!("{}{job}/{folder}/", self.steps())
+    }
+
+    /// Returns the job and the folder of a key that begins with [`QueueKeys::steps_of`].
+    pub fn parse_step(self, key: &[u8]) -> Option<(Id, Id)> {
+        let (job, rest) = str::from_utf8(key).ok()?.strip_prefix(&self.steps())?.split_once('/')?;
+        let (folder, _) = rest.split_once('/')?;
+        Some((decode_name(job, 0).ok()?, decode_name(folder, 0).ok()?))
+    }
+
     /// Returns the key that pauses only this queue.
     pub fn paused(self) -> String {
         self.prefix() + "paused"
@@ -266,7 +285,7 @@ pub struct JobRow {
     /// The session of the worker whose attempt has no recorded end.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub worker: Option<u64>,
-    /// The progress of the handler's calls of `for_each` and `delete`. Release 0.7.0 keeps it, unread.
+    /// The progress of the handler's named calls of `for_each` and `delete`. Release 0.7.0 keeps it, unread.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes: Option<Box<RawValue>>,
     /// The argument of the handler, exactly as it was enqueued.

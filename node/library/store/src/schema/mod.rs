@@ -22,3 +22,4 @@ pub use crate::index::declaration::{
     ColumnShape, check_column, check_equality_field, check_field_exists,
 };
 pub use crate::name::plain::{PlainPart, decode_plain_key, decode_plain_name, encode_plain_name};
+pub use crate::term::is_enum;

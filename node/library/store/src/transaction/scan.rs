@@ -280,10 +280,10 @@ impl<'a, T: DeserializeOwned + Send + 'static, K: Name, O> List<T, K, &'a Transa
     ///
     /// It shows the transaction's writes from before this call, and none that follow. It continues after an
     /// entry that cannot be decoded.
-    pub fn stream(self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin + 'a {
+    pub fn stream(mut self) -> impl Stream<Item = Result<Entry<T, K>>> + Send + Unpin + 'a {
         let tx = self.source;
         let prefix_bytes = self.table_prefix.len();
-        let cursor = self.request.and_then(|request| Cursor::new(tx, request, self.limit));
+        let cursor = self.take_request().and_then(|request| Cursor::new(tx, request, self.limit));
         let pages = stream::try_unfold(cursor, move |cursor| async move {
             let mut cursor = cursor?;
             if cursor.remaining == 0 {

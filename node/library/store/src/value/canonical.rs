@@ -50,9 +50,16 @@ pub(super) fn encode_marked<V: Serialize + ?Sized>(value: &V) -> serde_json::Res
 }
 
 /// Writes `Some(x)` as `{"Some":x}`, and a variant without data as `{"Variant":name}`.
-pub(crate) fn encode_tagged<V: Serialize + ?Sized>(value: &V) -> serde_json::Result<String> {
+///
+/// With `#[serde(into = "String")]`, serde sees only a string. That is a variant too if the caller knows that the
+/// value `is_enum`, or if the string was made from a single byte.
+pub(crate) fn encode_tagged<V>(value: &V, is_enum: bool) -> serde_json::Result<String>
+where
+    V: Serialize + ?Sized,
+{
     let stats = EncodeStats::default();
-    serde_json::to_string(&Canonical(value, Context { is_tagging: true, ..Context::new(&stats) }))
+    let context = Context { is_tagging: true, is_enum, ..Context::new(&stats) };
+    serde_json::to_string(&Canonical(value, context))
 }
 
 #[derive(Default)]
@@ -69,6 +76,8 @@ struct Context<'a> {
     is_in_some: bool,
     is_marking: bool,
     is_tagging: bool,
+    /// Whether a string is tagged as a variant.
+    is_enum: bool,
     /// Whether this is within a flattened variant.
     is_buffered: bool,
     stats: &'a EncodeStats,
@@ -81,6 +90,7 @@ impl<'a> Context<'a> {
             is_in_some: false,
             is_marking: false,
             is_tagging: false,
+            is_enum: false,
             is_buffered: false,
             stats,
         }
@@ -100,7 +110,11 @@ struct Canonical<'a, T>(T, Context<'a>);
 
 impl<V: Serialize + ?Sized> Serialize for Canonical<'_, &V> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(Canonical(serializer, self.1))
+        let mut context = self.1;
+        // A `str` of one byte is text, and its pointer has a length.
+        context.is_enum |=
+            context.is_tagging && size_of_val(self.0) == 1 && size_of::<&V>() == size_of::<&u8>();
+        self.0.serialize(Canonical(serializer, context))
     }
 }
 
@@ -139,7 +153,7 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
         serialize_u8(u8), serialize_u16(u16), serialize_u32(u32), serialize_u64(u64),
         serialize_i128(i128), serialize_u128(u128),
         serialize_f32(f32) if is_finite, serialize_f64(f64) if is_finite,
-        serialize_bool(bool), serialize_char(char), serialize_str(&str), serialize_bytes(&[u8]),
+        serialize_bool(bool), serialize_char(char), serialize_bytes(&[u8]),
     }
 
     forward_containers! {
@@ -151,6 +165,13 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
             -> SerializeTupleVariant;
         serialize_struct_variant(name: Label, index: u32, variant: Label, len: usize)
             -> SerializeStructVariant, marks len;
+    }
+
+    fn serialize_str(self, text: &str) -> Result<S::Ok, S::Error> {
+        if self.1.is_enum {
+            return self.0.serialize_newtype_variant("", 0, "Variant", text);
+        }
+        self.0.serialize_str(text)
     }
 
     fn serialize_unit(self) -> Result<S::Ok, S::Error> {
@@ -181,10 +202,7 @@ impl<'a, S: Serializer> Serializer for Canonical<'a, S> {
     }
 
     fn serialize_unit_variant(self, _: Label, _: u32, variant: Label) -> Result<S::Ok, S::Error> {
-        if self.1.is_tagging {
-            return self.serialize_newtype_variant("", 0, "Variant", variant);
-        }
-        self.serialize_str(variant)
+        Canonical(self.0, Context { is_enum: self.1.is_tagging, ..self.1 }).serialize_str(variant)
     }
 
     fn serialize_newtype_variant<V: Serialize + ?Sized>(

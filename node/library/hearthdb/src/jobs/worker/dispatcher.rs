@@ -63,8 +63,6 @@ impl Attempt {
 /// Dropping the dispatcher cancels its handlers.
 pub(super) struct Dispatcher {
     worker: Worker,
-    /// See [`JobOptions::build`].
-    build: u64,
     attempts: IntCounterVec,
     drain_timeout: Duration,
     raft: Arc<RaftStore>,
@@ -91,7 +89,6 @@ pub(super) struct Dispatcher {
 impl Dispatcher {
     pub(super) fn new(
         worker: Worker,
-        build: u64,
         host: &JobHost,
         tenure: &Tenure,
         store: Store,
@@ -99,7 +96,6 @@ impl Dispatcher {
     ) -> Self {
         Self {
             worker,
-            build,
             attempts: host.node.hosted.jobs.attempts.clone(),
             drain_timeout: drain_timeout(host),
             raft: Arc::clone(&host.raft),
@@ -299,7 +295,6 @@ impl Dispatcher {
             store: self.store.clone(),
             queue: self.worker.queue,
             id,
-            build: self.build,
             is_application_store: LocalStore::is_application_store_beside,
         };
         let changes = JobAttempt::new(options, &row);

@@ -37,9 +37,9 @@ impl Job {
     }
 
     /// Returns a store that acts as the application. Its writes stay if the attempt fails. The next one
-    /// continues each [`for_each`](crate::request::List::for_each) and
-    /// [`delete`](crate::request::List::delete), also one in a spawned task, and repeats the other writes. They
-    /// fail with [`Code::LockLost`] once this node's session has ended, as in a partition.
+    /// continues each call that has a [name](crate::request::List::once), also one in a spawned task, and
+    /// repeats the other writes. They fail with [`Code::LockLost`] once this node's session has ended, as in a
+    /// partition.
     pub fn store(&self) -> Store {
         self.changes.store()
     }

@@ -17,6 +17,7 @@ mod batch;
 mod dispatcher;
 pub(crate) mod job;
 mod plan;
+mod sweep;
 mod turn;
 
 use std::sync::Arc;
@@ -90,7 +91,7 @@ impl Worker {
     }
 
     /// Competes for the queue and runs its jobs, until the node stops and they have ended.
-    pub(super) async fn run(self, host: JobHost, build: u64) {
+    pub(super) async fn run(self, host: JobHost) {
         // A rate would otherwise miss the first increment.
         for outcome in batch::Outcome::ALL {
             host.node.hosted.jobs.attempts.with_label_values(&[self.queue.name, outcome.label()]);
@@ -99,7 +100,7 @@ impl Worker {
         let mut tenures = JoinSet::new();
         while let Some(tenure) = Tenure::acquire(&host, &self.lock()).await {
             while tenures.try_join_next().is_some() {}
-            let task = self.clone().serve(host.clone(), tenure, build);
+            let task = self.clone().serve(host.clone(), tenure);
             let supervisor = host.node.supervisor.clone();
             // After a panic the session expires, and the next tenure is the restart.
             tenures.spawn(async move { supervisor.must_restart("queue dispatcher", task).await });
@@ -107,7 +108,7 @@ impl Worker {
         while tenures.join_next().await.is_some() {}
     }
 
-    async fn serve(self, host: JobHost, tenure: Tenure, build: u64) {
+    async fn serve(self, host: JobHost, tenure: Tenure) {
         let shutdown_deadline = async {
             host.stop.wait().await;
             // The other half of the reserve is for closing the session.
@@ -120,7 +121,7 @@ impl Worker {
             biased;
             loss = tenure.session.lost() => Err(loss),
             () = shutdown_deadline => Err(anyhow!("some results were not recorded in time")),
-            ended = self.dispatch(&host, &tenure, build) => ended,
+            ended = self.dispatch(&host, &tenure) => ended,
         };
         if let Err(error) = ended {
             tracing::warn!(job = self.lock(), "this node stopped running the job: {error:#}");
@@ -143,7 +144,7 @@ impl Worker {
     }
 
     /// Runs a dispatcher, until it has handed the queue over and its jobs have ended.
-    async fn dispatch(&self, host: &JobHost, tenure: &Tenure, build: u64) -> anyhow::Result<()> {
+    async fn dispatch(&self, host: &JobHost, tenure: &Tenure) -> anyhow::Result<()> {
         let session = &tenure.session;
         tenure.record_start().await?;
         let fence = session.try_lock(&self.keys().worker_lock(session.id), &host.node.name).await?;
@@ -151,7 +152,7 @@ impl Worker {
         tracing::info!(job = self.lock(), "the job runs on this node");
         let (hand_over, handed_over) = watch::channel(false);
         let (offer, turn) = watch::channel(None);
-        let dispatcher = Dispatcher::new(self.clone(), build, host, tenure, store, turn);
+        let dispatcher = Dispatcher::new(self.clone(), host, tenure, store.clone(), turn);
         let run =
             watchdog::run_on_application_runtime(&host.node.hosted, dispatcher.run(handed_over));
         tokio::select! {
@@ -161,6 +162,7 @@ impl Worker {
             }),
             overrun = self.hand_over(host, tenure, hand_over) => Err(overrun),
             never = turn::offer(&host.raft, session, self.keys(), offer) => match never {},
+            never = sweep::run(&host.raft, &store, self.keys()) => match never {},
         }
     }
 

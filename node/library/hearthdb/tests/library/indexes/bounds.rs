@@ -1,9 +1,12 @@
 //! Ranges with `None` and with enums.
 
+use std::borrow::Cow;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use futures_util::TryStreamExt;
 use hearth::{Code, Index, Result, Table};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 
 use crate::backends::assert_fails;
 use crate::{empty_app, start};
@@ -70,5 +73,97 @@ async fn a_range_has_none_only_as_its_bound_and_compares_no_enums() -> Result<()
 
     assert_eq!(of_org().range(..Some(100)).delete().await?, 1);
     assert_eq!(store.list(TASKS).names().await?, [0, 2, 3]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_list_whose_type_includes_none_needs_a_bound() -> Result<()> {
+    const WITH_DUE: Index<Task, u64, i64> = TASKS.index(&["due"]);
+    const ANY_DUE: Index<Task, u64, Option<i64>> = TASKS.index(&["due"]);
+    const DUE_AND_ORG: Index<Task, u64, (Option<i64>, u64)> = TASKS.index(&["due", "org"]);
+    let app = || empty_app().index(ANY_DUE).index(DUE_AND_ORG).index(BY_DUE);
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    for (id, due) in (0_u64..).zip([None, Some(2), Some(1), None]) {
+        store.insert(TASKS.key(id), &Task { org: 7, due, priority: Priority::Low }).await?;
+    }
+    let all = || store.list(ANY_DUE);
+    for incomplete in [
+        all().await.map(drop),
+        all().range(..).reverse().names().await.map(drop),
+        all().after((Some(1), 2)).count().await.map(drop),
+        all().stream().try_next().await.map(drop),
+        all().delete().await.map(drop),
+        store.list(DUE_AND_ORG).first().await.map(drop),
+        store.transact(async |tx| tx.list(ANY_DUE).stream().try_next().await).await.map(drop),
+    ] {
+        assert_fails(incomplete, Code::InvalidParameter, "omit that Option");
+    }
+
+    assert_eq!(store.list(WITH_DUE).names().await?, [2, 1]);
+    assert_eq!(all().range(..Some(2)).names().await?, [2]);
+    assert_eq!(store.list(ANY_DUE.equal(Some(2))).names().await?, [1]);
+    assert_eq!(store.list(DUE_AND_ORG.within(Some(2))).names().await?, [1]);
+    assert_eq!(store.list(BY_DUE.within(7)).names().await?, [0, 3, 2, 1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_enum_is_no_bound_even_if_it_converts_to_a_string() -> Result<()> {
+    macro_rules! as_string {
+        ($($type:ident: $item:item)*) => {$(
+            #[derive(Debug, Clone, Serialize)]
+            #[serde(into = "String")]
+            $item
+
+            impl From<$type> for String {
+                fn from(value: $type) -> Self {
+                    format!("{value:?}")
+                }
+            }
+        )*};
+    }
+    as_string! {
+        Level: enum Level { Low, High }
+        Wide: #[repr(i32)] enum Wide { Low, High }
+        Open: #[expect(dead_code, reason = "only its text is used")] enum Open { High, Other(Box<Self>) }
+        Email: struct Email { }
+    }
+    #[derive(Serialize)]
+    struct Wrapper(Level);
+    const ROWS: Table<Value, u64> = Table::new("rows/");
+    fn by_text<V>() -> Index<Value, u64, V> {
+        ROWS.index(&["text"])
+    }
+    fn by_both<V>() -> Index<Value, u64, V> {
+        ROWS.index(&["text", "org"])
+    }
+    let app = || empty_app().index(by_text::<String>()).index(by_both::<(String, u8)>());
+    let cluster = start(1, app, &[]).await;
+    let store = cluster.store(0);
+    store.insert(ROWS.key(0), &json!({"text": "Low", "org": 1})).await?;
+
+    let open = Open::Other(Box::new(Open::High));
+    for ordered in [
+        store.list(by_text::<Level>()).range(Level::High..).count().await,
+        store.list(by_text::<Level>()).range(..&Level::High).count().await,
+        store.list(by_text::<Option<Level>>()).range(Some(Level::High)..).count().await,
+        store.list(by_text::<Wrapper>()).range(Wrapper(Level::High)..).count().await,
+        store.list(by_text::<Wide>()).range(Wide::Low..Wide::High).count().await,
+        store.list(by_text::<Open>()).range(open..).count().await,
+        store.list(by_both::<(Level, u8)>()).range((Level::High, 0)..).count().await,
+    ] {
+        assert_fails(ordered, Code::InvalidParameter, "index an integer rank");
+    }
+    for text in [
+        store.list(by_both::<(Level, u8)>()).range((Level::Low, 0)..(Level::Low, 2)).count().await,
+        store.list(by_text::<Email>()).range(Email {}..).count().await,
+        store.list(by_text::<Cow<'_, str>>()).range(Cow::from("A")..).count().await,
+        store.list(by_text::<Option<String>>()).range(Some("A".to_owned())..).count().await,
+        store.list(by_text::<char>()).range('A'..).count().await,
+        store.list(by_both::<(String, u8)>()).range(("A", 0)..).count().await,
+    ] {
+        assert_eq!(text?, 1);
+    }
     Ok(())
 }

@@ -1,16 +1,17 @@
-//! `List::for_each` and `List::delete` in jobs whose attempts are interrupted.
+//! Named calls of `for_each` and `delete` in jobs whose attempts are interrupted.
 
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
-use hearth::request::List;
+use hearth::request::JobStep;
 use hearth::testing::Cluster;
-use hearth::{App, Code, Error, Index, Job, Queue, Result, Store, Table};
+use hearth::{App, Code, Error, Event, Id, Index, Job, Queue, Result, Store, Table};
 use hearthdb_store::queue::layout::{JobLocation, JobState};
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use super::pad;
@@ -18,21 +19,22 @@ use crate::backends::{assert_fails, remote, write};
 use crate::{start, wait_until, within_timeout};
 
 #[derive(Serialize, Deserialize)]
-struct Account {
-    rank: u64,
-    cents: u64,
+pub(super) struct Account {
+    pub(super) rank: u64,
+    pub(super) cents: u64,
 }
 
-const ACCOUNTS: Table<Account, u64> = Table::new("accounts/");
-const BY_RANK: Index<Account, u64, u64> = ACCOUNTS.index(&["rank"]);
-const RESULTS: Table<u64, u64> = Table::new("results/");
-const WORK: Queue<()> = Queue::new("pay").attempts(2).backoff(Duration::ZERO);
-const JOB_ROWS: Table<()> = Table::new("hearth/queues/pay/");
+pub(super) const ACCOUNTS: Table<Account, u64> = Table::new("accounts/");
+pub(super) const BY_RANK: Index<Account, u64, u64> = ACCOUNTS.index(&["rank"]);
+pub(super) const RESULTS: Table<u64, u64> = Table::new("results/");
+pub(super) const WORK: Queue<()> = Queue::new("pay").attempts(2).backoff(Duration::ZERO);
+pub(super) const JOB_ROWS: Table<()> = Table::new("hearth/queues/pay/");
+const RAW_ROWS: Table<Value> = Table::new("hearth/queues/pay/");
 
 /// An ID that no account has.
-const NEVER: u64 = u64::MAX;
+pub(super) const NEVER: u64 = u64::MAX;
 
-fn app<F>(
+pub(super) fn app<F>(
     version: &'static str,
     queue: Queue<()>,
     handler: impl Fn(Job) -> F + Clone + Send + Sync + 'static,
@@ -47,7 +49,7 @@ where
 }
 
 /// Creates accounts, whose ranks are in the opposite order of their IDs, and enqueues the job.
-async fn fill_and_enqueue(cluster: &Cluster, accounts: u64) -> Store {
+pub(super) async fn fill_and_enqueue(cluster: &Cluster, accounts: u64) -> Store {
     let store = cluster.store(0);
     let account = |id| Account { rank: accounts - id, cents: 0 };
     for ids in Vec::from_iter(0..accounts).chunks(50) {
@@ -61,7 +63,7 @@ async fn fill_and_enqueue(cluster: &Cluster, accounts: u64) -> Store {
 }
 
 /// Adds `cents` to each account, and moves it to the end of the index. With over 93, the call is large.
-async fn pay<O>(accounts: List<Account, u64, Store, O>, cents: u64, failing: u64) -> Result<u64> {
+pub(super) async fn pay(accounts: JobStep<Account, u64>, cents: u64, failing: u64) -> Result<u64> {
     let visited = accounts.for_each(async |tx, id, account| {
         pad(tx, id);
         account.cents += cents;
@@ -75,15 +77,15 @@ fn in_first_attempt(job: &Job, id: u64) -> u64 {
     if job.attempt() == 1 { id } else { NEVER }
 }
 
-fn fail_first_attempt(job: &Job) -> Result<()> {
+pub(super) fn fail_first_attempt(job: &Job) -> Result<()> {
     (job.attempt() > 1).ok_or_else(Error::not_found)
 }
 
 /// Waits until the job has ended, and returns it with its error if it has failed.
-async fn failure(store: &Store) -> Option<(JobLocation, String)> {
+pub(super) async fn failure(store: &Store) -> Option<(JobLocation, String)> {
     let has_ended = async || {
         let names = store.list(JOB_ROWS).names().await.unwrap();
-        names.iter().all(|name| name.starts_with("failed/"))
+        names.iter().all(|name| name.starts_with("failed/") || name.starts_with("steps/"))
     };
     wait_until("the job has ended", has_ended).await;
     let failed = store.jobs("pay", JobState::Failed).try_next().await.unwrap();
@@ -91,14 +93,14 @@ async fn failure(store: &Store) -> Option<(JobLocation, String)> {
 }
 
 /// Asserts the balances, as ranges of IDs with their cents.
-async fn assert_cents(store: &Store, expected: &[(Range<u64>, u64)]) {
+pub(super) async fn assert_cents(store: &Store, expected: &[(Range<u64>, u64)]) {
     let accounts = store.list(ACCOUNTS).await.unwrap();
     let expected = expected.iter().flat_map(|(ids, cents)| ids.clone().map(|id| (id, *cents)));
     let actual = accounts.iter().map(|account| (account.name, account.value.cents));
     assert_eq!(Vec::from_iter(actual), Vec::from_iter(expected));
 }
 
-async fn results(store: &Store) -> Vec<u64> {
+pub(super) async fn results(store: &Store) -> Vec<u64> {
     store.list(RESULTS).await.unwrap().iter().map(|result| result.value).collect()
 }
 
@@ -106,15 +108,17 @@ async fn results(store: &Store) -> Vec<u64> {
 async fn each_call_continues_where_it_has_stopped() {
     async fn handler(job: Job) -> Result<()> {
         let store = job.store();
-        let empty = pay(store.list(BY_RANK).range(1000..), 5000, NEVER).await?;
-        let deleted = store.list(ACCOUNTS).reverse().limit(10).delete().await?;
-        let small = store.list(ACCOUNTS).among([0, 1]).for_each(async |_tx, _id, account| {
-            account.cents += 1000;
-            Ok(())
-        });
+        let empty = pay(store.list(BY_RANK).range(1000..).once("empty"), 5000, NEVER).await?;
+        let deleted = store.list(ACCOUNTS).reverse().limit(10).once("deleted").delete().await?;
+        let small =
+            store.list(ACCOUNTS).among([0, 1]).once("small").for_each(async |_tx, _id, account| {
+                account.cents += 1000;
+                Ok(())
+            });
         let small = small.await?;
-        let first = pay(store.list(ACCOUNTS), 1, NEVER).await?;
-        let second = pay(store.list(ACCOUNTS), 10, in_first_attempt(&job, 110)).await;
+        let first = pay(store.list(ACCOUNTS).once("first"), 1, NEVER).await?;
+        let second =
+            pay(store.list(ACCOUNTS).once("second"), 10, in_first_attempt(&job, 110)).await;
         if let Err(error) = &second {
             assert!(error.rows_done() > Some(0));
             store.put(ACCOUNTS.key(120), &Account { rank: 0, cents: 0 }).await?;
@@ -135,7 +139,7 @@ async fn each_call_continues_where_it_has_stopped() {
 async fn rows_that_move_within_the_index_are_visited_once() {
     async fn handler(job: Job) -> Result<()> {
         let store = job.store();
-        let visited = pay(store.list(BY_RANK), 1, in_first_attempt(&job, 125)).await;
+        let visited = pay(store.list(BY_RANK).once("pay"), 1, in_first_attempt(&job, 125)).await;
         if let Err(error) = &visited {
             assert!(error.rows_done() > Some(0));
             let move_row =
@@ -154,7 +158,7 @@ async fn rows_that_move_within_the_index_are_visited_once() {
 #[tokio::test]
 async fn an_offset_and_a_limit_select_the_same_rows_in_the_next_attempt() {
     async fn handler(job: Job) -> Result<()> {
-        let accounts = job.store().list(BY_RANK).reverse().offset(5).limit(240);
+        let accounts = job.store().list(BY_RANK).reverse().offset(5).limit(240).once("pay");
         let failing = in_first_attempt(&job, 125);
         pay(accounts, 1, failing).await.map(drop)
     }
@@ -166,14 +170,15 @@ async fn an_offset_and_a_limit_select_the_same_rows_in_the_next_attempt() {
 
 #[tokio::test]
 async fn the_position_survives_a_failure_a_new_release_and_a_retry() {
-    let broken = async |job: Job| pay(job.store().list(ACCOUNTS), 1, 110).await.map(drop);
+    let broken =
+        async |job: Job| pay(job.store().list(ACCOUNTS).once("pay"), 1, 110).await.map(drop);
     let mut cluster = start(1, app("1", WORK, broken), &[]).await;
     let store = fill_and_enqueue(&cluster, 120).await;
     let (job, _) = failure(&store).await.unwrap();
     assert_eq!(store.get(ACCOUNTS.key(0)).await.unwrap().unwrap().value.cents, 1);
 
     async fn corrected(job: Job) -> Result<()> {
-        let visited = job.store().list(ACCOUNTS).for_each(async |_tx, _id, account| {
+        let visited = job.store().list(ACCOUNTS).once("pay").for_each(async |_tx, _id, account| {
             account.cents += 1;
             Ok(())
         });
@@ -197,14 +202,15 @@ async fn a_shutdown_between_two_pages_pays_no_account_twice() {
         let is_slow = Arc::clone(&is_slow);
         move |job: Job| {
             let is_slow = is_slow.load(Ordering::Relaxed);
-            let visited = job.store().list(ACCOUNTS).for_each(async move |tx, id, account| {
-                pad(tx, id);
-                if is_slow && id == 110 {
-                    std::future::pending::<()>().await;
-                }
-                account.cents += 1;
-                Ok(())
-            });
+            let visited =
+                job.store().list(ACCOUNTS).once("pay").for_each(async move |tx, id, account| {
+                    pad(tx, id);
+                    if is_slow && id == 110 {
+                        std::future::pending::<()>().await;
+                    }
+                    account.cents += 1;
+                    Ok(())
+                });
             async { visited.await.map(drop) }
         }
     };
@@ -221,7 +227,7 @@ async fn a_shutdown_between_two_pages_pays_no_account_twice() {
 #[tokio::test]
 async fn a_change_that_outlasts_the_timeout_progresses_in_each_attempt() {
     async fn handler(job: Job) -> Result<()> {
-        let visited = job.store().list(ACCOUNTS).for_each(async |_tx, _id, account| {
+        let visited = job.store().list(ACCOUNTS).once("pay").for_each(async |_tx, _id, account| {
             tokio::time::sleep(Duration::from_millis(5)).await;
             account.cents += 1;
             Ok(())
@@ -239,13 +245,14 @@ async fn a_change_that_outlasts_the_timeout_progresses_in_each_attempt() {
 async fn captured_stores_spawned_tasks_and_concurrent_calls_are_recorded() {
     async fn handler(job: Job, captured: Store) -> Result<()> {
         let failing = in_first_attempt(&job, 110);
-        let spawned = tokio::spawn(pay(job.store().current().list(BY_RANK), 1, NEVER));
+        let spawned = tokio::spawn(pay(job.store().current().list(BY_RANK).once(1), 1, NEVER));
         let clone = captured.clone();
-        let with_clone = async move { pay(clone.list(ACCOUNTS).range(2..4), 1000, NEVER).await };
+        let with_clone =
+            async move { pay(clone.list(ACCOUNTS).range(2..4).once(2), 1000, NEVER).await };
         tokio::spawn(with_clone).await.unwrap()?;
         let (large, small) = tokio::join!(
-            pay(captured.list(ACCOUNTS), 10, failing),
-            pay(captured.list(ACCOUNTS).range(..2), 100, NEVER),
+            pay(captured.list(ACCOUNTS).once(3), 10, failing),
+            pay(captured.list(ACCOUNTS).range(..2).once(4), 100, NEVER),
         );
         spawned.await.unwrap().and(large).and(small).map(drop)
     }
@@ -262,100 +269,122 @@ async fn captured_stores_spawned_tasks_and_concurrent_calls_are_recorded() {
 }
 
 #[tokio::test]
-async fn a_loop_may_omit_the_lists_that_it_has_finished() {
+async fn names_tell_calls_on_one_list_apart_in_any_order() {
     async fn handler(job: Job) -> Result<()> {
-        for rank in u64::from(job.attempt())..=4 {
-            let visited = job.store().list(BY_RANK.equal(rank)).for_each(async |_tx, _id, row| {
-                row.cents += 1;
-                Ok(())
-            });
-            visited.await?;
-            if rank == 2 {
-                fail_first_attempt(&job)?;
-            }
+        let named = |cents: u64| pay(job.store().list(ACCOUNTS).once(cents), cents, NEVER);
+        if job.attempt() == 1 {
+            named(1).await?;
+            tokio::try_join!(named(10), named(100))?;
+            return fail_first_attempt(&job);
+        }
+        for cents in [1000, 100, 10] {
+            assert_eq!(named(cents).await?, 2);
         }
         Ok(())
     }
     let cluster = start(1, app("1", WORK, handler), &[]).await;
+    let store = fill_and_enqueue(&cluster, 2).await;
+    assert_eq!(failure(&store).await, None);
+    assert_cents(&store, &[(0..2, 1111)]).await;
+}
+
+/// Pays each account with a call of its own, and fails at the end.
+async fn pay_each_and_fail(job: Job, accounts: u64) -> Result<()> {
+    for id in 0..accounts {
+        let account = job.store().list(ACCOUNTS).among([id]).once(format!("user/{id}"));
+        let paid = account.for_each(async |_tx, _id, account| {
+            account.cents += 1;
+            Ok(())
+        });
+        assert_eq!(paid.await?, 1);
+    }
+    Err(Error::not_found())
+}
+
+#[tokio::test]
+async fn many_names_are_written_once_each_and_end_with_their_job() {
+    run_named_calls::<80>().await;
+}
+
+#[tokio::test]
+#[ignore = "slow: needs over 1,000 commits"]
+async fn a_job_may_have_more_names_than_its_row_holds() {
+    run_named_calls::<1050>().await;
+}
+
+async fn run_named_calls<const CALLS: u64>() {
+    let handler = |job| pay_each_and_fail(job, CALLS);
+    let cluster = start(1, app("1", WORK, handler), &[]).await;
+    let mut changes = cluster.store(0).watch(RAW_ROWS).await.unwrap();
+    let store = fill_and_enqueue(&cluster, CALLS).await;
+    let mut bytes = 0;
+    loop {
+        if let Some(Event::Put(entry)) = within_timeout(changes.try_next()).await.unwrap() {
+            bytes += (entry.name.len() + entry.value.to_string().len()) as u64;
+            if entry.name.starts_with("failed/") {
+                break;
+            }
+        }
+    }
+    // The first names are in the job's row, which each of them writes again.
+    assert!(bytes < 30_000 + 200 * CALLS, "{bytes}");
+    let (job, error) = failure(&store).await.unwrap();
+    assert!(error.contains("does not exist"), "{error}");
+    assert_cents(&store, &[(0..CALLS, 1)]).await;
+
+    assert!(store.delete_job("pay", job).await.unwrap());
+    wait_until("no key is left", async || store.list(JOB_ROWS).count().await.unwrap() == 0).await;
+}
+
+#[tokio::test]
+async fn steps_stay_while_their_job_exists_and_a_job_without_them_is_refused() {
+    let queue = WORK.backoff(Duration::from_secs(3600));
+    let cluster = start(1, app("1", queue, |job| pay_each_and_fail(job, 20)), &[]).await;
+    let store = fill_and_enqueue(&cluster, 20).await;
+    let first = async |state| Some(store.jobs("pay", state).try_next().await.unwrap()?.0);
+    let wait_for_sweep = async || {
+        let orphan = JOB_ROWS.key(format!("steps/{}/{}/", Id::new(), Id::new()));
+        store.put(&orphan, &()).await.unwrap();
+        wait_until("a sweep", async || store.get(&orphan).await.unwrap().is_none()).await;
+    };
+    wait_until("a retry waits", async || first(JobState::Retrying).await.is_some()).await;
+    wait_for_sweep().await;
+    store.retry_job("pay", first(JobState::Retrying).await.unwrap()).await.unwrap();
+    let (job, error) = failure(&store).await.unwrap();
+    assert!(error.contains("does not exist"), "{error}");
+    wait_for_sweep().await;
+
+    assert_eq!(store.list(JOB_ROWS.within("steps/")).delete().await.unwrap(), 5);
+    store.retry_job("pay", job).await.unwrap();
+    wait_until("a retry waits", async || first(JobState::Retrying).await.is_some()).await;
+    let (_, row) = store.jobs("pay", JobState::Retrying).try_next().await.unwrap().unwrap();
+    assert!(row.unwrap().error.unwrap().contains("progress of this job was deleted"));
+    assert_cents(&store, &[(0..20, 1)]).await;
+}
+
+/// The hashes are those that release 0.8.0 has stored for a `for_each` on all accounts.
+#[tokio::test]
+async fn a_call_that_0_8_0_left_half_done_continues_under_its_name() {
+    let handler = async |job: Job| {
+        pay(job.store().list(ACCOUNTS).once("pay"), 1, NEVER).await?;
+        fail_first_attempt(&job)
+    };
+    let cluster = start(1, app("1", WORK, handler), &[]).await;
     let store = fill_and_enqueue(&cluster, 4).await;
     assert_eq!(failure(&store).await, None);
-    assert_cents(&store, &[(0..4, 1)]).await;
-}
-
-/// Asserts that the job is refused for `reason`, after each of two accounts has received `cents`.
-async fn assert_refused<F>(
-    handler: impl Fn(Job) -> F + Clone + Send + Sync + 'static,
-    reason: &str,
-    cents: u64,
-) where
-    F: Future<Output = Result<()>> + Send + 'static,
-{
-    let cluster = start(1, app("1", WORK, handler), &[]).await;
-    let store = fill_and_enqueue(&cluster, 2).await;
-    let (_, error) = failure(&store).await.unwrap();
-    assert!(error.contains(reason), "{error}");
-    assert_cents(&store, &[(0..2, cents)]).await;
-}
-
-#[tokio::test]
-async fn a_call_with_other_bounds_must_be_safe_to_repeat() {
-    async fn handler(job: Job) -> Result<()> {
-        let accounts = || job.store().list(ACCOUNTS).range(..u64::from(job.attempt()) + 5);
-        let reset = accounts().for_each(async |_tx, _id, account| {
-            account.rank = 0;
-            Ok(())
-        });
-        assert_eq!(reset.await?, 2);
-        pay(accounts(), 1, NEVER).await?;
-        fail_first_attempt(&job)
+    let key = |id: u64| ACCOUNTS.key(id).to_string();
+    let half = json!({"at": {"rows": 2, "after": key(1), "last": key(3), "window": null}});
+    for (progress, is_refused) in [(half, false), (json!({"done": 4}), true)] {
+        let call = json!([{"list": 189_831_285_104_502_u64, "call": 109_543_461_581_423_u64, "site": 1}, progress]);
+        let row = json!({"attempts": 0, "changes": {"build": 1, "calls": [call]}, "payload": null});
+        store
+            .put(RAW_ROWS.key(JobLocation::waiting(1, Id::new()).to_string()), &row)
+            .await
+            .unwrap();
+        let error = failure(&store).await.map(|(_, error)| error);
+        assert_eq!(error.is_some_and(|it| it.contains("without names")), is_refused);
+        assert_cents(&store, &[(0..2, 1), (2..4, 2)]).await;
     }
-    assert_refused(handler, "with other bounds", 1).await;
-}
-
-#[tokio::test]
-async fn a_call_does_not_take_the_record_of_one_that_is_omitted() {
-    async fn handler(job: Job) -> Result<()> {
-        if job.attempt() == 1 {
-            pay(job.store().list(ACCOUNTS), 1, NEVER).await?;
-            return fail_first_attempt(&job);
-        }
-        let doubled = job.store().list(ACCOUNTS).for_each(async |_tx, _id, account| {
-            account.cents *= 2;
-            Ok(())
-        });
-        doubled.await.map(drop)
-    }
-    assert_refused(handler, "from another place", 1).await;
-}
-
-#[tokio::test]
-async fn equal_concurrent_calls_are_not_continued() {
-    async fn handler(job: Job) -> Result<()> {
-        let accounts = || job.store().list(ACCOUNTS);
-        tokio::try_join!(pay(accounts(), 1, NEVER), pay(accounts(), 10, NEVER))?;
-        fail_first_attempt(&job)
-    }
-    assert_refused(handler, "concurrently", 11).await;
-}
-
-#[tokio::test]
-async fn a_handler_cannot_start_a_failed_call_over() {
-    async fn handler(job: Job) -> Result<()> {
-        pay(job.store().list(ACCOUNTS), 1, 1).await.unwrap_err();
-        pay(job.store().list(ACCOUNTS), 1, NEVER).await.map(drop)
-    }
-    assert_refused(handler, "Return that error", 0).await;
-}
-
-#[tokio::test]
-async fn a_call_on_a_remote_store_must_be_safe_to_repeat() {
-    static CLIENT: OnceLock<Store> = OnceLock::new();
-    let handler = async |_| pay(CLIENT.get().unwrap().list(ACCOUNTS), 1, NEVER).await.map(drop);
-    let cluster = start(1, app("1", WORK, handler), &[]).await;
-    CLIENT.set(remote(&cluster, 0)).unwrap();
-    let store = fill_and_enqueue(&cluster, 2).await;
-    assert!(failure(&store).await.unwrap().1.contains("Use `job.store()`"));
-    assert_cents(&store, &[(0..2, 0)]).await;
 }
 
 #[tokio::test]
@@ -374,13 +403,17 @@ async fn only_the_current_attempt_can_commit() {
     // This attempt has the same number and the same worker.
     store.retry_job("pay", location).await.unwrap();
     let (current, _end) = within_timeout(attempts.recv()).await.unwrap();
-    let refused = pay(stale.store().list(ACCOUNTS), 1, NEVER).await;
-    assert_fails(refused, Code::LockLost, "this attempt has ended");
+    let accounts = || stale.store().list(ACCOUNTS);
+    for accounts in [accounts().once("stale"), accounts().each_attempt()] {
+        assert_fails(pay(accounts, 1, NEVER).await, Code::LockLost, "this attempt has ended");
+    }
 
     let store = current.store();
-    pay(store.list(ACCOUNTS), 10, NEVER).await.unwrap();
+    pay(store.list(ACCOUNTS).once("pay"), 10, NEVER).await.unwrap();
     current.transact(async |_tx| -> Result<()> { Ok(()) }).await.unwrap();
-    pay(store.list(ACCOUNTS), 100, NEVER).await.unwrap();
+    pay(store.list(ACCOUNTS).each_attempt(), 100, NEVER).await.unwrap();
+    let late = pay(store.list(ACCOUNTS).once("late"), 1000, NEVER).await;
+    assert_fails(late, Code::InvalidBody, "before the job completes");
     assert_cents(&store, &[(0..2, 110)]).await;
     assert_eq!(store.list(JOB_ROWS).count().await.unwrap(), 0);
 }

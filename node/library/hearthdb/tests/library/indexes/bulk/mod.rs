@@ -1,10 +1,11 @@
 //! `List::for_each` and `List::delete`.
 
 mod jobs;
+mod retries;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::TryStreamExt;
 use futures_util::future::join_all;
@@ -285,6 +286,37 @@ async fn a_large_change_commits_only_the_first_run_of_its_check() {
 }
 
 #[tokio::test]
+async fn the_clock_does_not_decide_whether_a_change_is_safe_to_repeat() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    let article = Article { is_read: false, reads: 0, text: String::new() };
+    write(&store, |tx| (0..100).for_each(|id| _ = tx.put(ARTICLES.key(id), &article))).await?;
+    let now = || UNIX_EPOCH.elapsed().unwrap();
+
+    let refused = store.list(ARTICLES).for_each(async |tx, id, article| {
+        pad(tx, id);
+        article.reads = now().as_millis().try_into().unwrap();
+        Ok(())
+    });
+    assert_fails(refused.await, Code::InvalidBody, "not safe to repeat");
+
+    let has_waited = AtomicBool::new(false);
+    let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
+        pad(tx, id);
+        // A new second begins between the two runs of the last page.
+        if id == 99 && article.reads > 0 && !has_waited.swap(true, Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+        article.reads = now().as_secs();
+        Ok(())
+    });
+    assert_eq!(visited.await?, 100);
+    assert!(has_waited.into_inner());
+    assert!(store.list(ARTICLES).await?.iter().all(|article| article.value.reads > 0));
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_error_says_how_far_it_got() {
     on_articles(0, async |store| {
         let visited = store.list(ARTICLES).for_each(async |tx, id, article| {
@@ -371,8 +403,16 @@ const PURGE: Queue<u64> = Queue::new("purge");
 const ADD: Queue<u64> = Queue::new("add").timeout(Duration::from_secs(3600));
 
 fn records_app() -> App {
-    let add_in_job = async |job: Job, by| add(job.store(), by).await.map(drop);
     empty_app().index(BY_ACCOUNT).worker(PURGE, 1, purge).worker(ADD, 1, add_in_job)
+}
+
+async fn add_in_job(job: Job, by: u64) -> Result<()> {
+    let records = job.store().list(BY_ACCOUNT.within(1)).once("add");
+    let visited = records.for_each(async |_tx, _id, record| {
+        record.value += by;
+        Ok(())
+    });
+    visited.await.map(drop)
 }
 
 async fn purge(job: Job, account: u64) -> Result<()> {
