@@ -25,6 +25,7 @@ pub use crate::index::violations::Violations;
 pub use crate::range::{KeyRange, UnicodeRange};
 pub use crate::sequenced_key::SequencedKey;
 pub use crate::transaction::shared_query::SharedQueries;
+pub use crate::value::loss::LaterReleases;
 use crate::{Code, Entry, Error, Event, Result};
 
 /// The media type of every value that is put.
@@ -71,9 +72,9 @@ pub trait Backend: Any + Send + Sync {
     fn write(&self, write: Write) -> BoxFuture<'_, Result<Written>>;
     /// Returns a catalog on which a write can be conditional. Without one, a put must read its row.
     fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>>;
-    /// Returns whether a newer release of this program has started, as of the earlier reads.
-    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(std::future::ready(Ok(false)))
+    /// Returns the newer releases of this program that have started, as of the earlier reads.
+    fn later_releases(&self) -> BoxFuture<'_, Result<LaterReleases>> {
+        Box::pin(std::future::ready(Ok(LaterReleases::default())))
     }
     /// Returns the changes of a prefix after a revision, or after the call. The stream ends after
     /// an error.
@@ -281,9 +282,9 @@ pub trait Attempt: Send + Sync {
     fn catalog(&self) -> BoxFuture<'_, Result<Option<Arc<Catalog>>>>;
     /// Like [`Attempt::catalog`], but returns `None` instead of reading it.
     fn cached_catalog(&self) -> Option<Arc<Catalog>>;
-    /// See [`Backend::is_older_release`].
-    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(std::future::ready(Ok(false)))
+    /// See [`Backend::later_releases`].
+    fn later_releases(&self) -> BoxFuture<'_, Result<LaterReleases>> {
+        Box::pin(std::future::ready(Ok(LaterReleases::default())))
     }
     /// Reads the record of an exactly-once request. The commit then requires that there is none.
     fn once_record(&self, _: &OnceRequest) -> Result<Option<Bytes>> {

@@ -1,7 +1,7 @@
 //! Decides whether a put can replace its row without reading it.
 //!
-//! That is safe if the catalog lists no column that the put's type lacks. A backend caches the catalog,
-//! so the put is conditional on it, and reads its row after a conflict.
+//! That is safe if the catalog has the table, and lists no column that the put's type lacks. A backend caches
+//! the catalog, so the put is conditional on it, and reads its row after a conflict.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -50,14 +50,13 @@ impl Catalog {
         self.columns.len() as u64
     }
 
-    /// Returns whether `row` has every column that is listed for the table of `key`.
+    /// Returns whether the table of `key` is listed, and `row` has all of its columns.
     pub(crate) fn is_covered_by(&self, key: &str, row: &EncodedRow) -> bool {
         // No prefix begins with another, so only the nearest can be that of the key.
         let mut earlier = self.columns.range::<str, _>((Bound::Unbounded, Bound::Included(key)));
         match earlier.next_back().filter(|(prefix, _)| key.starts_with(*prefix)) {
             Some((_, Some(columns))) => row.has_columns(columns),
-            Some((_, None)) => false,
-            None => true,
+            Some((_, None)) | None => false,
         }
     }
 }

@@ -51,11 +51,11 @@ use crate::{Code, Error, Result, value};
 ///
 /// A put after a read in its transaction, or with [`if_revision`](crate::Put::if_revision), is an *update*.
 /// It keeps the TTL, every unknown column, and the stored JSON of each column that has not changed.
-/// Any other put removes the TTL, and learns of unknown columns from the catalog of the declared and imported
-/// tables. It reads the row only if the catalog lists one, or if a newer release has started.
+/// Any other put removes the TTL. It reads the row for its unknown columns, unless the table is declared or
+/// imported, `T` has all of the columns in the catalog, and no newer release has started.
 ///
 /// A changed column is stored exactly as it was given, like a `jsonb` in PostgreSQL. If it would lose a
-/// nested field or variant that `T` does not know, and a newer release has started, the write fails with
+/// nested field or variant that `T` does not know, and that a newer release may know, the write fails with
 /// [`Code::InvalidBody`]. A null field may go, and so may an element that the write removes from a list
 /// whose other elements stay as they are. A column that contains a `#[serde(skip_deserializing)]` field
 /// always counts as changed. A value that is not a JSON object is one column.

@@ -14,6 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::backend::{Condition, Expiry, Progress, Write, Written};
 use crate::value::encode;
+use crate::value::loss::DroppedFields;
 use crate::value::update::{DetachedRow, EncodedRow, merge};
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
@@ -108,16 +109,14 @@ impl Store {
         revision: u64,
     ) -> Result<u64> {
         let update = merge(&key, Some(self.read_revision(&key, revision).await?), &[row])?;
-        if let Some(loss) = &update.loss
-            && self.backend()?.is_older_release().await?
-        {
-            return Err(loss.refusal());
+        if !update.losses.is_empty() {
+            self.backend()?.later_releases().await?.check(&update.losses)?;
         }
         let only_if = Some(Condition::Revision(revision));
         let result = self.put_json(key, update.json, expiry, only_if).await;
         let is_refused = result.as_ref().is_err_and(|error| error.outcome() == Outcome::NotApplied);
-        if let Some(loss) = update.loss.filter(|_| !is_refused) {
-            loss.warn();
+        if !is_refused {
+            update.losses.into_iter().for_each(DroppedFields::warn);
         }
         result
     }

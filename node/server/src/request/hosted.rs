@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 
-use hearthdb_store::backend::Catalog;
+use hearthdb_store::backend::{Catalog, LaterReleases};
 use hearthdb_store::schema::TableDeclaration;
 use parking_lot::RwLock;
 use prometheus::Registry;
@@ -17,15 +17,15 @@ use crate::status::search_indexes::SearchIndexes;
 use crate::status::service::ProgramReporter;
 use crate::status::table_scans::TableScans;
 
-/// Returns whether this node runs the newest release, given the value of `hearth/releases/builds`.
-pub type ReleaseTest = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
+/// Returns the releases that are newer than this node's, given the value of `hearth/releases/builds`.
+pub type ReleaseTest = Box<dyn Fn(&[u8]) -> LaterReleases + Send + Sync>;
 
 /// The last read of the catalog and of `hearth/releases/builds`.
 #[derive(Clone)]
 pub(crate) struct CachedCatalog {
     /// `None` if it is too large.
     pub(crate) catalog: Option<Arc<Catalog>>,
-    pub(crate) is_older_release: bool,
+    pub(crate) later_releases: LaterReleases,
     /// The revision of `hearth/releases/builds`, or 0 if that did not exist.
     pub(crate) builds_revision: u64,
     /// The revision of the read, and the number of entries in the catalog.
@@ -45,7 +45,7 @@ pub struct HostedApplication {
     pub tables: RwLock<Vec<TableDeclaration>>,
     pub(crate) catalog: RwLock<Option<CachedCatalog>>,
     /// `None` for a program without a release. Held while `catalog` is written.
-    pub(crate) is_newest_release: RwLock<Option<ReleaseTest>>,
+    pub(crate) release_test: RwLock<Option<ReleaseTest>>,
     pub indexes: DeclaredIndexes,
     pub table_scans: TableScans,
     pub search_indexes: SearchIndexes,
@@ -59,7 +59,7 @@ pub struct HostedApplication {
 impl HostedApplication {
     /// Tells typed writes how to recognize that a newer release has started.
     pub fn set_release_test(&self, test: ReleaseTest) {
-        *self.is_newest_release.write() = Some(test);
+        *self.release_test.write() = Some(test);
         *self.catalog.write() = None;
     }
 
@@ -69,7 +69,7 @@ impl HostedApplication {
             role_runtime: RoleRuntime::default(),
             tables: RwLock::default(),
             catalog: RwLock::default(),
-            is_newest_release: RwLock::default(),
+            release_test: RwLock::default(),
             is_setting_up: AtomicBool::new(false),
             health: ApplicationHealth::register(registry)?,
             indexes: DeclaredIndexes::default(),

@@ -11,8 +11,7 @@ use tokio::sync::watch;
 /// The reason why a node with [`ApplicationState::Stale`] is not ready, and the remedy.
 pub const STALE_REASON: &str = "this release is stale: two later ones have started in the cluster, and it \
     could undo their changes. The node runs only the store. Deploy the newest release, or give this one \
-    a new version. To run it anyway, save a backup, and restart with --force-backfills or, under `dev`, \
-    with HEARTH_FORCE_BACKFILLS=true";
+    a new version. To run it anyway, save a backup, and restart with --force-backfills";
 
 /// Maximum length of a setup's error in the status. The log has all of it.
 const SETUP_ERROR_CHARS_MAX: usize = 512;

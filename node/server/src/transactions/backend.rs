@@ -9,9 +9,9 @@ use hearthdb_api::cluster::ClusterClock;
 use hearthdb_monitoring::traces;
 use hearthdb_state::command::once_key::once_key;
 use hearthdb_store::backend::{
-    Attempt, Backend, Catalog, Changes, Commit, CommitOutcome, ListMemory, OnceRequest, Page,
-    PageRequest, Progress, ReadSet, Run, Sharing, StreamGuard, Subscription, Turn, UnnamedEntry,
-    Write, Written,
+    Attempt, Backend, Catalog, Changes, Commit, CommitOutcome, LaterReleases, ListMemory,
+    OnceRequest, Page, PageRequest, Progress, ReadSet, Run, Sharing, StreamGuard, Subscription,
+    Turn, UnnamedEntry, Write, Written,
 };
 use hearthdb_store::{Entry, Error, Result};
 use tracing::Span;
@@ -55,11 +55,11 @@ impl Backend for LocalStore {
         })
     }
 
-    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
+    fn later_releases(&self) -> BoxFuture<'_, Result<LaterReleases>> {
         Box::pin(async move {
             let caller = self.caller().await?;
             let view = self.current_view(&caller).await?;
-            Ok(catalog::is_older_release(&caller, &view).await?)
+            Ok(catalog::later_releases(&caller, &view).await?)
         })
     }
 
@@ -182,8 +182,8 @@ impl Attempt for LocalAttempt {
         catalog::cached(&self.caller, &self.view)
     }
 
-    fn is_older_release(&self) -> BoxFuture<'_, Result<bool>> {
-        Box::pin(async move { Ok(catalog::is_older_release(&self.caller, &self.view).await?) })
+    fn later_releases(&self) -> BoxFuture<'_, Result<LaterReleases>> {
+        Box::pin(async move { Ok(catalog::later_releases(&self.caller, &self.view).await?) })
     }
 
     fn snapshot_revoked(&self) -> BoxFuture<'_, Error> {

@@ -12,7 +12,7 @@ use hearthdb_state::command::op::Condition;
 use hearthdb_state::mvcc::range::RangeRequest;
 use hearthdb_state::state::contents::View;
 use hearthdb_state::state::policy::Action;
-use hearthdb_store::backend::Catalog;
+use hearthdb_store::backend::{Catalog, LaterReleases};
 
 use crate::request::caller::Caller;
 use crate::request::hosted::CachedCatalog;
@@ -39,9 +39,9 @@ pub(super) async fn current(caller: &Caller, view: &View) -> Result<Option<Arc<C
     Ok(usable_by(caller, &load(caller, view).await?))
 }
 
-/// Returns whether `view` lists a release that is newer than this node's.
-pub(super) async fn is_older_release(caller: &Caller, view: &View) -> Result<bool, Problem> {
-    Ok(load(caller, view).await?.is_older_release)
+/// Returns the releases in `view` that are newer than this node's.
+pub(super) async fn later_releases(caller: &Caller, view: &View) -> Result<LaterReleases, Problem> {
+    Ok(load(caller, view).await?.later_releases)
 }
 
 /// The catalog does not show a newer release's nested fields. And the state machine refuses a condition on
@@ -51,7 +51,7 @@ fn usable_by(caller: &Caller, cached: &CachedCatalog) -> Option<Arc<Catalog>> {
         caller.authorization.is_application()
             || caller.authorize(Action::Read, "key", &KeyRange::single(BUILDS_KEY)).is_ok()
     };
-    cached.catalog.clone().filter(|_| !cached.is_older_release && may_read())
+    cached.catalog.clone().filter(|_| cached.later_releases.names.is_empty() && may_read())
 }
 
 fn builds_revision(view: &View) -> u64 {
@@ -82,13 +82,10 @@ async fn read(caller: &Caller, view: &View) -> Result<CachedCatalog, Problem> {
     let page = read_entries(caller, &request, page).await?;
     let builds_revision = builds_revision(view);
     let catalog = || Arc::new(Catalog::new(builds_revision, &page.entries));
-    let test = hosted.is_newest_release.read();
+    let test = hosted.release_test.read();
     let cached = CachedCatalog {
         catalog: (!page.has_more).then(catalog),
-        is_older_release: test
-            .as_ref()
-            .zip(builds)
-            .is_some_and(|(is_newest, builds)| !is_newest(&builds.value)),
+        later_releases: test.as_ref().zip(builds).map_or_default(|(test, it)| test(&it.value)),
         builds_revision,
         revision: view.revision(),
         tables: view.count_client_keys(&request.range),

@@ -22,6 +22,8 @@ use hearthdb_server::status::table_scans::query_unreachable_members;
 use hearthdb_server::table_follower::wait_for_store;
 use hearthdb_server::transactions::local_store::LocalStore;
 use hearthdb_server::transactions::scheduler::Scheduler;
+use hearthdb_store::backend::LaterReleases;
+use hearthdb_store::schema::TableNames;
 use hearthdb_store::{Code, Error, Result, Store, Transaction};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -44,7 +46,7 @@ pub(crate) struct ReleaseGuard {
     pub(super) version: &'static str,
     /// It changes once, when the setup has run.
     identity: Arc<Mutex<Identity>>,
-    /// The setting `force_backfills`, with which no release is stale.
+    /// The setting `force_backfills`, with which no release is stale. `dev` sets it, so that any edit can be undone.
     is_forced: bool,
     /// The end of [`CONTACT_TIME`], once the store is open.
     contact_deadline: Arc<OnceLock<Instant>>,
@@ -62,11 +64,6 @@ impl ReleaseGuard {
         node: &Arc<NodeState>,
         context: &Context,
     ) -> Self {
-        if is_forced {
-            tracing::warn!(
-                "force_backfills is set, so this release may undo the changes of newer ones"
-            );
-        }
         let version = app.program.version;
         let declarations = fingerprint::of_declarations(&app.schema);
         // `hearthd` and a node with `store_only` run no application, so they have no release.
@@ -88,9 +85,9 @@ impl ReleaseGuard {
             scheduler: Arc::clone(&context.scheduler),
         };
         if has_release {
-            share_identity(node, identity.clone());
+            guard.share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
-            guard.spawn_admission(node, identity, !app.schema.is_empty());
+            guard.spawn_admission(node, identity, &app.schema);
         }
         guard
     }
@@ -100,9 +97,9 @@ impl ReleaseGuard {
         if !node.store.is_compute_only {
             let mut identity = self.identity.lock();
             identity.all_declarations = Some(fingerprint::of_declarations(schema));
-            share_identity(node, identity.clone());
+            self.share_identity(node, identity.clone());
             node.hosted.health.set_admitted(false);
-            self.spawn_admission(node, identity.clone(), !schema.is_empty());
+            self.spawn_admission(node, identity.clone(), schema);
         }
     }
 
@@ -118,17 +115,41 @@ impl ReleaseGuard {
         self.is_forced || history.owns_catalog(&self.identity())
     }
 
-    fn spawn_admission(&self, node: &NodeState, identity: Identity, has_tables: bool) {
-        let start = move |guard: Self| guard.request_admission(identity.clone(), has_tables);
+    /// Returns whether the operator has forced the return to a release that has served before.
+    pub(super) async fn is_forced_return(&self) -> bool {
+        // After an error, the release is checked like a new one.
+        self.is_forced && self.local_history().await.is_ok_and(|it| it.is_return(&self.identity()))
+    }
+
+    /// Lets typed writes tell which newer releases have started. An invalid list may hide any.
+    fn share_identity(&self, node: &NodeState, identity: Identity) {
+        let is_forced = self.is_forced;
+        node.hosted.set_release_test(Box::new(move |json| {
+            let names = match serde_json::from_slice::<Vec<Build>>(json) {
+                Ok(builds) => history::later_releases(&builds, &identity),
+                Err(_) => vec![TableNames::new()],
+            };
+            LaterReleases { names: names.into(), is_forced }
+        }));
+    }
+
+    fn spawn_admission(&self, node: &NodeState, identity: Identity, schema: &Schema) {
+        let has_tables = !schema.is_empty();
+        let mut names = TableNames::new();
+        for table in &schema.tables {
+            names.entry(table.prefix.clone()).or_default().extend(&table.names);
+        }
+        let start =
+            move |guard: Self| guard.request_admission(identity.clone(), has_tables, names.clone());
         tokio::spawn(node.supervisor.restarting("release admission", self.clone(), start));
     }
 
-    async fn request_admission(self, identity: Identity, has_tables: bool) {
+    async fn request_admission(self, identity: Identity, has_tables: bool, names: TableNames) {
         let Some(node) = self.node.upgrade() else { return };
         let raft = wait_for_store(&node).await;
         let log_throttle = LogThrottle::default();
         let is_admitted = loop {
-            match self.try_admission(raft, has_tables).await {
+            match self.try_admission(raft, has_tables, &names).await {
                 Ok(is_admitted) => break is_admitted,
                 // Only a release that is not stale writes, and it may be the one that frees the store.
                 Err(error) if error.code() == Code::StorageFull => break true,
@@ -155,7 +176,12 @@ impl ReleaseGuard {
         }
     }
 
-    async fn try_admission(&self, raft: &RaftStore, has_tables: bool) -> Result<bool> {
+    async fn try_admission(
+        &self,
+        raft: &RaftStore,
+        has_tables: bool,
+        names: &TableNames,
+    ) -> Result<bool> {
         // An application that has never declared a table gets no keys.
         raft.linearizable_view().await.map_err(Problem::from)?;
         if !has_tables && !has_history(raft) {
@@ -163,6 +189,7 @@ impl ReleaseGuard {
         }
         let members = self.members().await?;
         let guard = self.clone();
+        let names = names.clone();
         let admission = self.store.transact(async move |tx| -> Result<bool> {
             let identity = guard.identity();
             let stored = read_history(tx).await?;
@@ -175,9 +202,8 @@ impl ReleaseGuard {
             if identity.all_declarations.is_some() && history.has_started(&identity) {
                 history.start(&identity, members.own_id);
                 members.detect_rollback(&mut history);
-            } else {
-                history.list(&identity);
             }
+            history.describe(&identity, &names);
             write_history(tx, &stored, &history);
             Ok(true)
         });
@@ -324,14 +350,6 @@ impl Members {
         history.retain_members(&self.all);
         history.detect_rollback(&self.down);
     }
-}
-
-/// Lets typed writes tell whether a newer release has started. An invalid list may hide one.
-fn share_identity(node: &NodeState, identity: Identity) {
-    node.hosted.set_release_test(Box::new(move |json| {
-        let builds = serde_json::from_slice::<Vec<Build>>(json);
-        builds.is_ok_and(|builds| history::is_newest(&builds, &identity))
-    }));
 }
 
 /// Fails if the node has been refused as stale.

@@ -203,6 +203,7 @@ impl Schema {
         guard: ReleaseGuard,
         skips_row_check: bool,
     ) -> impl Future<Output = ()> + use<> {
+        let own_guard = guard.clone();
         let release = if self.is_empty() || node.store.is_compute_only {
             admit_without_tables(node, guard);
             None
@@ -214,8 +215,17 @@ impl Schema {
         let node = Arc::clone(node);
         async move {
             let Some(mut release) = release else { return };
+            let is_forced_return = own_guard.is_forced_return().await;
             if skips_row_check {
                 tracing::warn!("skip_row_check is set, so requests may fail on unreadable rows");
+            } else if is_forced_return {
+                tracing::warn!(
+                    "this release was forced back after a later one, as under `dev`, so its rows are \
+                     not checked. Requests fail on those that it cannot read"
+                );
+            }
+            let skips_row_check = skips_row_check || is_forced_return;
+            if skips_row_check {
                 release = release.without_row_check();
             }
             // A restart does not wait for a quorum.

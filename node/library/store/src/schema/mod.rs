@@ -6,6 +6,7 @@ mod cell;
 pub mod convert;
 mod defaults;
 mod inference;
+mod names;
 mod row;
 pub(crate) mod table;
 #[cfg(test)]
@@ -14,6 +15,7 @@ mod tests;
 pub use backfill::{Backfill, BackfillFn, FillOutcome, new_backfill};
 pub use cell::{compare_to_text, has_type};
 pub use defaults::Defaults;
+pub use names::{Names, TableNames};
 pub use row::{Fields, check_row, set_columns, to_object};
 pub use table::TableDeclaration;
 

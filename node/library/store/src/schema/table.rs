@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::cell::{abbreviate, compare_to_text, has_type, to_text};
 use super::inference::{DEFAULT_BYTES_MAX, describe, field_paths};
+use super::names::Names;
 use super::row::{Fields, column_error};
 use crate::name::decode_name;
 use crate::value::{canonical, decode, round_trip};
@@ -119,6 +120,8 @@ pub struct TableDeclaration {
     pub info: TableInfo,
     /// The stored names of its fields at any depth, such as `["address", "city"]`, as far as they are known.
     pub field_paths: Vec<Vec<&'static str>>,
+    /// Those fields, and the variants of their enums.
+    pub names: Names,
     decode: fn(&str, usize, &[u8]) -> Result<()>,
     decode_value: fn(&str) -> serde_json::Result<()>,
     round_trip: fn(&[u8]) -> Option<String>,
@@ -128,8 +131,11 @@ impl TableDeclaration {
     /// Describes `table`.
     pub fn new<T: Serialize + DeserializeOwned, K: Name>(table: &Table<T, K>) -> Self {
         // Code that trusts its input may panic on a sample.
-        let inspect = || (describe::<T>(), field_paths::<T>(&[]));
-        let (columns, field_paths) = catch_unwind(inspect).unwrap_or_else(|_| {
+        let inspect = || {
+            let field_paths = field_paths::<T>(&[]);
+            (describe::<T>(), Names::of::<T>(&field_paths), field_paths)
+        };
+        let (columns, names, field_paths) = catch_unwind(inspect).unwrap_or_else(|_| {
             tracing::warn!(
                 table = table.prefix(),
                 "the type of the rows has panicked on a sample value, so the columns are unknown. \
@@ -143,6 +149,7 @@ impl TableDeclaration {
             type_name: format!("Table<{}, {}>", type_name::<T>(), type_name::<K>()),
             info: TableInfo { key, key_column_types, has_application: true, ..columns },
             field_paths,
+            names,
             decode: |key, prefix_bytes, json| {
                 decode_name::<K>(key, prefix_bytes)?;
                 decode::<T>(key, json).map(drop)

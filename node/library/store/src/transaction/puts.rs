@@ -3,7 +3,7 @@
 //! | Before the put | Change |
 //! |---|---|
 //! | The closure has read the row | An update of that value |
-//! | The [catalog](crate::catalog) is cached, and the type has all of its columns | A replacement |
+//! | The [catalog](crate::catalog) is cached and has the table, and the type has all of its columns | A replacement |
 //! | Otherwise | A [merge](Change::Merge), which reads the row when it is needed |
 
 use std::borrow::Borrow;
@@ -105,8 +105,8 @@ impl Transaction {
     }
 
     fn record_loss(&self, update: Update) -> Bytes {
-        if let Some(loss) = update.loss {
-            self.writes.lock().loss.get_or_insert(loss);
+        if !update.losses.is_empty() {
+            self.writes.lock().losses.extend(update.losses);
         }
         update.json
     }
@@ -163,11 +163,11 @@ impl Transaction {
                 try_join_all(Vec::from_iter(merges.iter().map(complete))).await?;
             }
         }
-        let refusal = self.writes.lock().loss.as_ref().map(|loss| loss.refusal());
-        match refusal {
-            Some(refusal) if self.snapshot.is_older_release().await? => Err(refusal),
-            _ => Ok(()),
+        if self.writes.lock().losses.is_empty() {
+            return Ok(());
         }
+        let later_releases = self.snapshot.later_releases().await?;
+        later_releases.check(&self.writes.lock().losses)
     }
 }
 

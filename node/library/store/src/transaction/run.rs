@@ -13,6 +13,7 @@ use tracing::Instrument;
 use crate::backend::{Attempt, Backend, CommitOutcome, Progress};
 use crate::transaction::Transaction;
 use crate::transaction::snapshot::Snapshot;
+use crate::value::loss::DroppedFields;
 use crate::{Code, Error, Key, Outcome, Result, Store};
 
 /// Maximum time for one run of a closure. Its snapshot keeps overwritten values in memory.
@@ -221,7 +222,7 @@ impl Transaction {
         snapshot.release_memory();
         let mut writes = writes.into_inner();
         let enqueued = std::mem::take(&mut writes.enqueued);
-        let loss = writes.loss.take();
+        let losses = std::mem::take(&mut writes.losses);
         let is_write = is_update || writes.has_called_write;
         match writes.into_operations() {
             Ok(operations)
@@ -232,8 +233,8 @@ impl Transaction {
                     Ok(outcome) => *outcome == CommitOutcome::Committed,
                     Err(error) => error.outcome() == Outcome::Unknown,
                 };
-                if let Some(loss) = loss.filter(|_| may_have_committed) {
-                    loss.warn();
+                if may_have_committed {
+                    losses.into_iter().for_each(DroppedFields::warn);
                 }
                 result
             }

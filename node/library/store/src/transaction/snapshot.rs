@@ -16,8 +16,9 @@ use tokio::sync::Notify;
 use tokio::task::coop::unconstrained;
 
 use crate::backend::{
-    Attempt, CONCURRENT_READS_MAX, Catalog, Commit, CommitOutcome, KeyRange, ListMemory,
-    OnceRequest, Operation, Page, PageRequest, ReadSet, UNRESERVED_BYTES_MAX, UnnamedEntry,
+    Attempt, CONCURRENT_READS_MAX, Catalog, Commit, CommitOutcome, KeyRange, LaterReleases,
+    ListMemory, OnceRequest, Operation, Page, PageRequest, ReadSet, UNRESERVED_BYTES_MAX,
+    UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::range_set::RangeSet;
@@ -127,8 +128,8 @@ impl Snapshot {
         self.reads.lock().catalog.get_or_insert_with(|| Arc::clone(catalog));
     }
 
-    pub(super) async fn is_older_release(&self) -> Result<bool> {
-        self.read("the releases", self.attempt.is_older_release()).await
+    pub(super) async fn later_releases(&self) -> Result<LaterReleases> {
+        self.read("the releases", self.attempt.later_releases()).await
     }
 
     pub(super) fn report_revision(&self, revision: Arc<AtomicU64>) {

@@ -48,8 +48,8 @@ pub(super) struct WriteSet {
     read_values: HashMap<String, Option<Bytes>>,
     /// The lists that are not in `read_values` yet. A closure that only reads never needs them there.
     listed: Vec<Vec<Entry<Bytes>>>,
-    /// The first update that drops something which its type does not know.
-    pub(super) loss: Option<DroppedFields>,
+    /// What the updates drop although their types do not know it.
+    pub(super) losses: Vec<DroppedFields>,
     /// The first invalid write, which fails the transaction.
     error: Option<Error>,
 }
@@ -186,7 +186,7 @@ impl WriteSet {
 
     /// Returns whether the writes are valid so far, but need reads before they can be committed.
     pub(super) fn is_incomplete(&self) -> bool {
-        let has_incomplete_puts = self.has_merges || self.loss.is_some();
+        let has_incomplete_puts = self.has_merges || !self.losses.is_empty();
         self.error.is_none()
             && (!self.inserted.is_empty() || has_incomplete_puts || self.has_job_requests())
     }

@@ -27,7 +27,7 @@ use super::difference::{
     DifferenceKind, Members, StoredField, differences, members, removed_parts,
 };
 use super::fields::struct_fields;
-use super::loss::DroppedFields;
+use super::loss::{Dropped, DroppedFields};
 use super::{encode_row, round_trip, within_limit};
 use crate::{Code, Error, Result};
 
@@ -40,7 +40,7 @@ const EMPTY_VALUES: [&str; 5] = ["[]", "{}", "\"\"", "0", "false"];
 /// The row that results from a put.
 pub(crate) struct Update {
     pub json: Bytes,
-    pub loss: Option<DroppedFields>,
+    pub losses: Vec<DroppedFields>,
 }
 
 type MarkedEncoder<'a> = &'a dyn Fn() -> Result<String>;
@@ -112,16 +112,16 @@ pub(crate) struct DetachedRow {
 /// Puts `rows`, which must not be empty, over the `stored` value of `key`, one after the other.
 pub(crate) fn merge(key: &str, stored: Option<Bytes>, rows: &[Arc<DetachedRow>]) -> Result<Update> {
     let mut json = stored;
-    let mut loss = None;
+    let mut losses = Vec::new();
     for DetachedRow { row, marked } in rows.iter().map(Arc::as_ref) {
         let update = match json {
             Some(stored) => (row.update)(key, &stored, row.json.clone(), &|| marked.clone())?,
-            None => Update { json: row.json.clone(), loss: None },
+            None => Update { json: row.json.clone(), losses: Vec::new() },
         };
         json = Some(update.json);
-        loss = loss.or(update.loss);
+        losses.extend(update.losses);
     }
-    Ok(Update { json: json.unwrap_or_default(), loss })
+    Ok(Update { json: json.unwrap_or_default(), losses })
 }
 
 fn update_with<T: DeserializeOwned + Serialize>(
@@ -130,7 +130,7 @@ fn update_with<T: DeserializeOwned + Serialize>(
     json: Bytes,
     marked: MarkedEncoder<'_>,
 ) -> Result<Update> {
-    let given = Update { json, loss: None };
+    let given = Update { json, losses: Vec::new() };
     let Ok(old) = serde_json::from_slice::<T>(stored) else { return Ok(given) };
     // The common case ends here: the type writes exactly what it has read.
     if canonical::encode(&old).is_ok_and(|known| known.json.as_bytes() == stored) {
@@ -146,13 +146,14 @@ fn update_with<T: DeserializeOwned + Serialize>(
         round_trip: round_trip::<T>,
         is_read: HashMap::new(),
         decoded_bytes: 0,
-        lossy_column: None,
+        lossy_columns: Vec::new(),
     };
     let json = row.merge(&known, &new, json)?;
     let json = within_limit("value with the columns that it keeps", json)?;
-    let to_loss = |column| DroppedFields { key: key.to_owned(), column, type_name: row.type_name };
-    let loss = row.lossy_column.filter(|_| !key.starts_with(OWN_PREFIX)).map(to_loss);
-    Ok(Update { json, loss })
+    let type_name = row.type_name;
+    let to_loss = |(column, parts)| DroppedFields { key: key.to_owned(), column, type_name, parts };
+    let columns = row.lossy_columns.into_iter().filter(|_| !key.starts_with(OWN_PREFIX));
+    Ok(Update { json, losses: columns.map(to_loss).collect() })
 }
 
 /// A stored row, and the means to learn how its type reads it.
@@ -163,9 +164,9 @@ struct StoredRow<'a> {
     /// Whether the type reads each path that has been probed.
     is_read: HashMap<Vec<String>, bool>,
     decoded_bytes: usize,
-    /// A written column that loses nested fields or variants which the type does not know. The name is
+    /// The written columns that lose nested fields or variants which the type does not know. The name is
     /// empty if the value is not an object.
-    lossy_column: Option<String>,
+    lossy_columns: Vec<(String, BTreeSet<Dropped>)>,
 }
 
 impl<'a> StoredRow<'a> {
@@ -216,7 +217,7 @@ impl<'a> StoredRow<'a> {
             return Ok(false);
         }
         self.probe(differences.iter().filter_map(|it| it.unwritten_field().cloned()))?;
-        let mut has_unknown = false;
+        let mut unknown = BTreeSet::new();
         for difference in differences {
             match (difference.kind, difference.within) {
                 (DifferenceKind::Notation, _) => {}
@@ -225,11 +226,19 @@ impl<'a> StoredRow<'a> {
                 (DifferenceKind::Unwritten { field, .. }, _) if self.reads(&field)? => {
                     is_unchanged &= EMPTY_VALUES.contains(&field.json);
                 }
-                _ => has_unknown = true,
+                (DifferenceKind::Unwritten { field, .. }, _) => {
+                    unknown.insert(Dropped::Field(field.path));
+                }
+                (DifferenceKind::Value, within) => {
+                    let path = within.map_or_default(|field| field.path);
+                    let text = serde_json::from_str(difference.json);
+                    unknown
+                        .insert(text.map_or(Dropped::Other, |text| Dropped::Text { path, text }));
+                }
             }
         }
-        if has_unknown && !is_unchanged {
-            self.lossy_column.get_or_insert_with(|| name.to_owned());
+        if !unknown.is_empty() && !is_unchanged {
+            self.lossy_columns.push((name.to_owned(), unknown));
         }
         Ok(is_unchanged)
     }

@@ -14,10 +14,11 @@
 //! Backfills apply the same rules to builds, because a program may change without a new version or
 //! new declarations.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use hearthdb_model::keys::BUILDS_KEY;
 use hearthdb_store::Key;
+use hearthdb_store::schema::TableNames;
 use serde::{Deserialize, Serialize};
 
 /// The builds, oldest first. They have their own key, because release 0.7.0 rewrites `hearth/releases`
@@ -25,6 +26,9 @@ use serde::{Deserialize, Serialize};
 pub(crate) const BUILDS: Key<Vec<Build>> = Key::new(BUILDS_KEY);
 /// A build that has been dropped counts as new. Each transaction of a backfill decodes the list.
 const BUILDS_MAX: usize = 1000;
+/// Maximum number of releases that keep their [names](Build::names), and the size of those together.
+const DESCRIBED_RELEASES_MAX: usize = 16;
+const NAMES_BYTES_MAX: usize = 256 << 10;
 
 /// What tells one program from another.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -82,6 +86,10 @@ pub(crate) struct Build {
     is_build_rolled_back: bool,
     /// The IDs of the members on which it was the last to start.
     members: BTreeSet<u64>,
+    /// What all builds of its release know, in one of them. Hearth 0.8.0 drops it when it writes the list. A
+    /// release without it may know anything.
+    #[serde(default, skip_serializing_if = "TableNames::is_empty")]
+    names: TableNames,
 }
 
 impl Build {
@@ -94,30 +102,48 @@ impl Build {
     }
 }
 
-/// Returns whether no other release is listed after `own`, even one that has been rolled back, whose
+/// Returns what each release that is listed after `own` knows, even one that has been rolled back, whose
 /// rows remain. A release that is not listed is the newest.
-pub(super) fn is_newest(builds: &[Build], own: &Identity) -> bool {
+pub(super) fn later_releases(builds: &[Build], own: &Identity) -> Vec<TableNames> {
     let own = resolve(builds, own);
     let is_own = |build: &Build| build.identity.is_same(&own, Unit::Release);
     let position = builds.iter().position(is_own).unwrap_or(builds.len());
     let (earlier, later) = builds.split_at(position);
     let earlier_releases =
         HashSet::<_>::from_iter(earlier.iter().map(|build| build.identity.key(Unit::Release)));
-    let is_known = |build: &Build| {
-        is_own(build) || earlier_releases.contains(&build.identity.key(Unit::Release))
+    let is_new = |build: &&Build| {
+        !is_own(build) && !earlier_releases.contains(&build.identity.key(Unit::Release))
     };
-    later.iter().all(is_known) && !follows_higher_version(builds, &own.version)
+    let is_out_of_order = follows_higher_version(builds, &own.version);
+    let is_ahead =
+        |build: &&Build| is_out_of_order && is_higher(&build.identity.version, &own.version);
+    let mut releases = HashMap::<_, TableNames>::new();
+    for build in later.iter().filter(is_new).chain(builds.iter().filter(is_ahead)) {
+        add_names(releases.entry(build.identity.key(Unit::Release)).or_default(), &build.names);
+    }
+    releases.into_values().collect()
 }
 
-/// Recognizes an old release that starts in a cluster for the first time, if versions are numbers such
-/// as `1.2.3`. Only the preceding version counts, so that a program can begin another numbering.
+fn add_names(names: &mut TableNames, more: &TableNames) {
+    for (prefix, table) in more {
+        names.entry(prefix.clone()).or_default().extend(table);
+    }
+}
+
+/// Recognizes an old release that starts in a cluster for the first time. Only the preceding version counts,
+/// so that a program can begin another numbering.
 fn follows_higher_version(builds: &[Build], version: &str) -> bool {
+    let versions = builds.iter().map(|build| build.identity.version.as_str());
+    let previous = versions.take_while(|other| *other != version).last();
+    previous.is_some_and(|previous| is_higher(previous, version))
+}
+
+/// Returns false unless both versions are numbers such as `1.2.3`.
+fn is_higher(version: &str, other: &str) -> bool {
     let numbers = |version: &str| {
         version.split('.').map(|part| part.parse().ok()).collect::<Option<Vec<u64>>>()
     };
-    let versions = builds.iter().map(|build| build.identity.version.as_str());
-    let previous = versions.take_while(|other| *other != version).last();
-    previous.and_then(numbers).zip(numbers(version)).is_some_and(|(previous, own)| previous > own)
+    numbers(version).zip(numbers(other)).is_some_and(|(version, other)| version > other)
 }
 
 /// Assumes that a setup which has yet to run declares what it did in the same build, or else in the
@@ -244,6 +270,32 @@ impl History {
         }
         self.builds[position..].rotate_left(1);
         self.builds.len() - 1
+    }
+
+    /// Lists `own`, and records what it knows. Only the latest releases keep that.
+    pub(super) fn describe(&mut self, own: &Identity, names: &TableNames) {
+        let position = self.list(own);
+        let own = self.builds[position].identity.clone();
+        let is_holder =
+            |it: &Build| it.identity.is_same(&own, Unit::Release) && !it.names.is_empty();
+        let holder = self.builds.iter().position(is_holder).unwrap_or(position);
+        add_names(&mut self.builds[holder].names, names);
+        let mut bytes: usize = 0;
+        let described = self.builds.iter_mut().rev().filter(|build| !build.names.is_empty());
+        for (later, build) in described.enumerate() {
+            let json = serde_json::to_vec(&build.names);
+            bytes = bytes.saturating_add(json.map_or(usize::MAX, |json| json.len()));
+            if later >= DESCRIBED_RELEASES_MAX || bytes > NAMES_BYTES_MAX {
+                build.names.clear();
+            }
+        }
+    }
+
+    /// Returns whether the release of `own` has started before, and another one since.
+    pub(super) fn is_return(&self, own: &Identity) -> bool {
+        let started = self.builds.iter().filter(|build| build.has_started);
+        let is_own = |build: &Build| build.identity.is_same(own, Unit::Release);
+        started.skip_while(|build| !is_own(build)).any(|build| !is_own(build))
     }
 
     /// Returns the position of the oldest rebuild, or else of the oldest release. The first build of a

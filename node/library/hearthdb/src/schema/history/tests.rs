@@ -23,6 +23,10 @@ fn history(old_versions: &str, builds: &str) -> History {
     history
 }
 
+fn is_newest(builds: &[Build], own: &Identity) -> bool {
+    later_releases(builds, own).is_empty()
+}
+
 #[test]
 fn two_later_releases_with_other_declarations_make_one_stale() {
     // The results are for its routes, and for its backfills.
@@ -133,4 +137,20 @@ fn a_full_list_drops_rebuilds_before_releases() {
     }
     assert_eq!(history.builds.len(), BUILDS_MAX);
     assert!(history.is_stale(&identity("1"), Unit::Release));
+}
+
+#[test]
+fn only_the_latest_releases_keep_their_names() {
+    let json = r#"{"t/":{"fields":{"a":{"variants":["B"]},"c":{}}}}"#;
+    let names: TableNames = serde_json::from_str(json).unwrap();
+    assert_eq!(serde_json::to_string(&names).unwrap(), json, "the format is frozen");
+    let mut history = History::default();
+    for release in 0..20 {
+        for build in 0..2 {
+            history.describe(&identity(&format!("{release}/a/{build}")), &names);
+        }
+    }
+    let later = later_releases(&history.builds, &identity("0/a/0"));
+    let described = later.iter().filter(|it| **it == names).count();
+    assert_eq!([later.len(), described], [19, DESCRIBED_RELEASES_MAX]);
 }

@@ -98,6 +98,38 @@ async fn every_put_keeps_the_columns_of_the_catalog_and_replace_drops_them() -> 
 }
 
 #[tokio::test]
+async fn a_put_keeps_the_columns_of_an_undeclared_table() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    for store in [cluster.store(0), remote(&cluster, 0)] {
+        ban(&store, 0).await;
+        ban(&store, 1).await;
+        store.put(PROFILES.key(0), &profile()).await?;
+        write(&store, |tx| _ = tx.put(PROFILES.key(1), &profile())).await?;
+        for id in 0..2 {
+            assert_eq!(stored(&store, id).await, (still_banned(), false));
+        }
+
+        // The read must not fail a put over no row, over an invalid one, or over one that others write.
+        store.put(JSON.key(3), &json!([1])).await?;
+        let puts = [2, 3, 4, 4, 4, 4, 4, 4].map(|id| store.put(PROFILES.key(id), &profile()));
+        try_join_all(puts.map(IntoFuture::into_future)).await?;
+        for id in 2..5 {
+            assert_eq!(stored(&store, id).await.0, json!({"email": "new"}));
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_transaction_of_the_largest_size_fills_an_undeclared_table() -> Result<()> {
+    let cluster = start(1, empty_app, &[]).await;
+    let store = cluster.store(0);
+    write(&store, |tx| (0..10_000).for_each(|id| _ = tx.put(PROFILES.key(id), &profile()))).await?;
+    assert_eq!(store.list(PROFILES).count().await?, 10_000);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_transaction_reads_the_columns_that_its_puts_keep() -> Result<()> {
     let cluster = start(1, app, &[]).await;
     for store in [cluster.store(0), remote(&cluster, 0)] {

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth::{App, Code, Result, Store, Table};
+use hearth::testing::Cluster;
+use hearth::{App, Code, Key, Result, Store, Table};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -131,4 +133,98 @@ async fn a_put_keeps_the_columns_of_a_release_that_its_node_has_not_heard_of() -
     put.await?;
     assert_eq!(stored(&lagging).await["is_banned"], true);
     Ok(())
+}
+
+/// Returns a release whose `home` has the type `A`, and whose `plans` have the type `P`.
+fn release<A, P>(version: &'static str) -> impl Fn() -> App + Send + Sync + 'static
+where
+    A: Serialize + DeserializeOwned,
+    P: Serialize + DeserializeOwned,
+{
+    #[derive(Serialize, Deserialize)]
+    struct Row<A, P> {
+        home: Option<A>,
+        plans: Option<Vec<P>>,
+    }
+    move || App::new("club", version).table(Table::<Row<A, P>, u64>::new("users/"))
+}
+
+#[derive(Serialize, Deserialize)]
+struct WithFloor {
+    city: String,
+    floor: Option<u8>,
+}
+
+#[derive(Serialize, Deserialize)]
+enum WithGold {
+    Free,
+    Gold,
+    #[serde(other)]
+    Other,
+}
+
+/// Stores `row`, and changes its `home` and its `plans` with the type `User`. Returns whether that is accepted.
+async fn can_change(cluster: &Cluster, row: Value) -> bool {
+    let store = cluster.store(0);
+    store.put(JSON.key(1), &row).await.unwrap();
+    let result = store.update(USERS.key(1), |user| {
+        let mut user = user.unwrap();
+        user.home = Some(address("Bergen"));
+        user.plans.push(Plan::Free);
+        Ok(user)
+    });
+    let result = result.await.map(drop);
+    let is_accepted = result.is_ok();
+    if !is_accepted {
+        assert_fails(result, Code::InvalidBody, "a newer release may know");
+        assert_eq!(stored(&store).await, row);
+    }
+    is_accepted
+}
+
+#[tokio::test]
+async fn after_a_rollback_a_release_drops_only_what_no_later_one_knows() {
+    let accepted = async |cluster: &Cluster| {
+        let mut accepted = Vec::new();
+        for row in [
+            json!({"home": {"city": "Oslo", "fax": "1"}}),
+            json!({"plans": ["Trial"]}),
+            json!({"home": {"city": "Oslo", "fax": "1", "floor": 3}}),
+            json!({"home": {"city": "Oslo", "fax": "1"}, "plans": ["Gold"]}),
+        ] {
+            accepted.push(can_change(cluster, row).await);
+        }
+        accepted
+    };
+    let own = || release::<Address, Plan>("2");
+    let mut cluster = start(1, own(), &[]).await;
+    assert_eq!(accepted(&cluster).await, [true; 4]);
+
+    cluster.upgrade(release::<Address, Plan>("3")).await.unwrap();
+    cluster.upgrade(own()).await.unwrap();
+    assert_eq!(accepted(&cluster).await, [true; 4], "the same types");
+
+    cluster.store(0).delete(JSON.key(1)).await.unwrap();
+    cluster.upgrade(release::<WithFloor, WithGold>("4")).await.unwrap();
+    cluster.upgrade(own()).await.unwrap();
+    assert_eq!(accepted(&cluster).await, [true, true, false, false], "a new field and variant");
+
+    cluster.upgrade(|| App::new("club", "5").table(JSON)).await.unwrap();
+    cluster.upgrade(own()).await.unwrap();
+    assert_eq!(accepted(&cluster).await, [false; 4], "a type that hides its fields");
+}
+
+/// `dev` sets this flag.
+#[tokio::test]
+async fn a_forced_release_undoes_any_edit_of_a_type() {
+    let first = || release::<Address, Plan>("0");
+    let mut cluster = start(1, first(), &["--force-backfills"]).await;
+    cluster.upgrade(release::<WithFloor, Plan>("0")).await.unwrap();
+    cluster.upgrade(release::<u64, Plan>("0")).await.unwrap();
+    let store = cluster.store(0);
+    store.put(JSON.key(2), &json!({"home": 7})).await.unwrap();
+    // The undo builds another executable, whose rows have not been checked.
+    store.delete(Key::<()>::new("hearth/releases")).await.unwrap();
+    cluster.upgrade(first()).await.unwrap();
+    assert!(can_change(&cluster, json!({"home": {"city": "Oslo", "floor": 3}})).await);
 }

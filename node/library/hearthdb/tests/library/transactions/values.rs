@@ -83,7 +83,7 @@ async fn unknown_fields(store: Store) -> Result<()> {
 
     store.put(NEW, &json!({"visits": 0, "email": "unknown"})).await?;
     write(&store, |tx| _ = tx.put(OLD.key("ann"), &User { visits: 3, bio: None })).await?;
-    assert_eq!(stored().await, json!({"visits": 3}), "no catalog lists the column");
+    assert_eq!(stored().await, json!({"visits": 3, "email": "unknown"}));
     Ok(())
 }
 
@@ -120,7 +120,7 @@ async fn put_with_a_revision(store: Store) -> Result<()> {
 
     store.put(ACCOUNT, &banned).await?;
     store.put(OLD_ACCOUNT, &PAID).if_exists().await?;
-    assert_eq!(stored().await.value, json!({"balance": 9, "is_rich": true}));
+    assert_eq!(stored().await.value, updated);
     Ok(())
 }
 
