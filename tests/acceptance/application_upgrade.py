@@ -57,7 +57,7 @@ class Instance(Node):
 
 
 def check(sandbox, previous, current):
-    nodes = [Instance(sandbox, f"n{i}", has_pools=True) for i in (1, 2, 3)]
+    nodes = [Instance(sandbox, f"n{i}", "--no-auth", has_pools=True) for i in (1, 2, 3)]
     pool = sandbox.enter_context(ThreadPoolExecutor(len(nodes) * CLIENTS_PER_NODE))
     links, clicks = [], []
 

@@ -91,7 +91,8 @@ class Testbed(Sandbox):
         nodes = []
         for number, flags in enumerate(flags_by_node):
             api, peer = self.addresses(2)
-            nodes.append(Node(self, f"n{number}", *flags, data_dir=f"data-{api.split(':')[1]}",
+            nodes.append(Node(self, f"n{number}", "--no-auth", *flags,
+                              data_dir=f"data-{api.split(':')[1]}",
                               addresses=(api, None, peer), has_pools=True))
         initial_cluster(nodes, lambda peer: self.distant(peer, round_trip_ms))
         for number, node in enumerate(nodes):

@@ -165,7 +165,9 @@ class Survey:
             *(f"--{listener}-tls-{flag}={files}/n3/server.{kind}" for listener in ("security", "app")
               for flag, kind in (("cert", "crt"), ("key", "key"))),
             f"--security-client-ca={files}/ca.crt", "--security-client-cert-auth",
-            "--app-client-certs", "--security-tokens=tokens.toml")
+            "--app-client-certs", "--security-tokens=tokens.toml",
+            # The other members require no credentials.
+            "--security-peer-allow-plaintext")
 
         def pair(prefix, flag):
             flags = f"--join={self.voter.advertised}", flag

@@ -35,7 +35,7 @@ class Shop:
         hosts = {f"n{i}": f"127.{int(second) + 63 * i}.{rest}" for i in (1, 2, 3)}
         dns = DnsServer()
         self.nodes = dns.nodes = initial_cluster(
-            Node(sandbox, name, f"--app-listen={host}:{port}",
+            Node(sandbox, name, f"--app-listen={host}:{port}", "--no-auth",
                  addresses=[f"{host}:{probe_port}", None, f"{host}:{peer_port}"], has_pools=True)
             for name, host in hosts.items()
         )

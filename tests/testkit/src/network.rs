@@ -150,6 +150,11 @@ async fn proxy_connection(
     let proxy = async {
         let mut first_frame = None;
         if !is_opaque {
+            // A node with credentials first tries to authenticate, which would hide its name.
+            let mut first_byte = [0];
+            if caller.peek(&mut first_byte).await? == 0 || first_byte != [0] {
+                return Ok(());
+            }
             let (id, handshake) = read_frame(&mut caller).await?;
             link.is_bulk =
                 matches!(caller_channel(&handshake), Some(Channel::Append | Channel::Snapshot));

@@ -87,6 +87,17 @@ pub async fn read_frame(input: &mut (impl AsyncRead + Unpin)) -> std::io::Result
     Ok((id, record))
 }
 
+/// Returns whether the peer port at `address` rejects a caller for having no credentials.
+pub async fn requires_authentication(address: std::net::SocketAddr) -> bool {
+    const TLS_REQUIRED: [u8; 9] = [1, 1, 0, 0, 0, 7, 0, 0, 0];
+    let exchange = async {
+        let mut stream = tokio::net::TcpStream::connect(address).await?;
+        write_frame(&mut stream, 0, &[1]).await?;
+        read_frame(&mut stream).await
+    };
+    exchange.await.is_ok_and(|(_, record)| record == TLS_REQUIRED)
+}
+
 async fn write_frame(
     output: &mut (impl AsyncWrite + Unpin),
     id: u64,

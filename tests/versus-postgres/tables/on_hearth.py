@@ -170,8 +170,8 @@ class HearthTable:
     def new_node(self, name: str, *flags: str) -> tuple[Node, str]:
         """Returns a stopped node, and the address of its application."""
         app, api, peer = self.bed.addresses(3)
-        node = Node(self.bed, name, f"--app-listen={app}", *flags, data_dir=f"data-{name}",
-                    addresses=(api, None, peer), has_pools=True)
+        node = Node(self.bed, name, f"--app-listen={app}", "--no-auth", *flags,
+                    data_dir=f"data-{name}", addresses=(api, None, peer), has_pools=True)
         return node, app
 
     def check_node(self, app: str) -> None:

@@ -1,7 +1,7 @@
 //! `hearth cluster add`
 
 use hearth_client::client::Client;
-use hearth_client::endpoint::Endpoint;
+use hearth_client::endpoint::{Endpoint, is_loopback};
 use hearth_client::membership::{MembershipChange, MembershipChangeResponse, NewMember, NewRole};
 use serde::Serialize;
 
@@ -118,10 +118,21 @@ pub(super) async fn reserve_member(
              directory:\n\n  {start}",
             issue_credentials_command(node)
         )),
-        (Format::Table, Ok(start)) if node.tokens == Tokens::File => output.line(&format!(
-            "copy the members' tokens.toml to the new machine. Run this there, with their other \
-             security settings:\n\n  {start}"
-        )),
+        (Format::Table, Ok(start)) if node.tokens != Tokens::None => {
+            let is_local = is_loopback(node.peer.host());
+            let instruction = match (is_local, node.tokens) {
+                (true, Tokens::File) => "run this as the members' user, with their tokens.toml and",
+                (true, _) => "run this as the members' user, with",
+                (false, Tokens::File) => {
+                    "copy the members' tokens.toml and peer secret to the new machine. Run this \
+                     there, with"
+                }
+                (false, _) => {
+                    "copy the members' peer secret to the new machine. Run this there, with"
+                }
+            };
+            output.line(&format!("{instruction} their other security settings:\n\n  {start}"))
+        }
         (Format::Table, Ok(start)) => output.line(&format!(
             "run this on the new machine, with an empty data directory:\n\n  {start}"
         )),

@@ -26,7 +26,7 @@ pub(super) struct NewNode<'a> {
     pub(super) tokens: Tokens,
 }
 
-/// The way in which the members require a token. A node without a token file would open their cluster.
+/// The way in which the members require a token. A node that requires none would open their cluster.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Tokens {
     None,
@@ -66,9 +66,10 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     let join: Vec<&str> = joinable_members(cluster).map(|member| member.peer.as_str()).collect();
     let mut args = vec![shell_quote(program(cluster))];
     if node.tokens == Tokens::Generated && !node.is_secured {
-        // A node that is given an address generates no token. An empty list keeps it closed.
-        args.insert(0, "echo 'token = []' >no-tokens.toml &&".to_owned());
-        args.push("--security-tokens no-tokens.toml".to_owned());
+        // Only an application does this unasked.
+        args.extend(
+            (program(cluster) == DEFAULT_PROGRAM).then(|| "--security-generate-token".into()),
+        );
     }
     let mut flag = |name: &str, value: &str| args.push(shell_flag(&format!("--{name}"), value));
     if node.is_secured {
@@ -101,6 +102,10 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
         if let Some(port) = etcd_port {
             flag("etcd-listen", &format!("{host}:{port}"));
         }
+        // An application would otherwise require credentials, also of the members.
+        if node.tokens == Tokens::None && !node.is_secured && program(cluster) != DEFAULT_PROGRAM {
+            args.push("--no-auth".to_owned());
+        }
         return args.join(" ");
     }
     flag("peer-listen", &format!("0.0.0.0:{port}"));
@@ -116,7 +121,10 @@ pub(super) fn start_command(node: &NewNode<'_>, cluster: &ClusterStatus) -> Stri
     }
     if !node.is_secured {
         args.push("--insecure".to_owned());
-        args.extend((node.tokens == Tokens::None).then(|| "--no-auth".to_owned()));
+        args.push(match node.tokens {
+            Tokens::None => "--no-auth".to_owned(),
+            Tokens::File | Tokens::Generated => "--security-peer-secret peer.secret".to_owned(),
+        });
     }
     args.join(" ")
 }
@@ -216,9 +224,8 @@ mod tests {
             run.result.unwrap();
             let text = run.stdout;
             assert_eq!(text.contains(" tokens.toml"), !is_generated, "{text}");
-            let empty =
-                "echo 'token = []' >no-tokens.toml && hearthd --security-tokens no-tokens.toml";
-            assert_eq!(text.contains(empty), is_generated, "{text}");
+            assert_eq!(text.contains("hearthd --security-generate-token"), is_generated, "{text}");
+            assert!(text.contains("--security-peer-secret peer.secret"), "{text}");
             assert!(!text.contains("--no-auth"), "{text}");
         }
     }

@@ -1,8 +1,8 @@
 //! Finds the admin token that a node on this machine has generated.
 //!
-//! The node names the file in its response to `/livez`, and keeps it locked while it runs. Without that
-//! lock, the response is from something else on the node's port, such as a tunnel or another user's
-//! program, which must not get the token.
+//! The node names the file in its response to `/livez`, and locks it while it has the default address.
+//! Without that lock, the response is from something else on that port, such as a tunnel or another
+//! user's program, which must not get the token.
 
 use std::ffi::OsStr;
 use std::fs::{File, TryLockError};

@@ -210,7 +210,7 @@ impl ConnectionArgs {
             ..defaults
         };
         let local = |port| Endpoint::from(SocketAddr::from(([127, 0, 0, 1], port)));
-        // Only a node with the default address generates a token.
+        // A node locks its token only if it has the default address.
         let default_node = match self.endpoints.as_slice() {
             [] => Some(local(DEFAULT_PORTS[0])),
             [only] if only.port() == DEFAULT_PORTS[0] => {

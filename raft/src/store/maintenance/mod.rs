@@ -11,6 +11,7 @@ pub(crate) mod history;
 pub(crate) mod history_size;
 pub(crate) mod index_builder;
 pub(crate) mod key_expiry;
+pub(crate) mod peer_port;
 pub(crate) mod purge_log;
 pub(crate) mod staleness;
 pub(crate) mod wall_time;

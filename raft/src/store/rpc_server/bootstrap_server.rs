@@ -39,6 +39,11 @@ impl RpcServer {
                 let reason = format!("the peer's certificate is not valid for {}", join.name);
                 return Err(invalid_data(reason));
             }
+            RequestV1::Join(_) | RequestV1::Application
+                if !self.peers.registry.may_join(&peer_identity) =>
+            {
+                ResponseV1::Failed("the cluster admits only nodes that authenticate".to_owned())
+            }
             RequestV1::Join(_) if is_foreign => {
                 ResponseV1::Join(JoinResponse::RetryLater(OTHER_CLUSTER.to_owned()))
             }

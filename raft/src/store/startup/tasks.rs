@@ -31,7 +31,8 @@ use crate::store::maintenance::history::{self, GarbageCollector};
 use crate::store::maintenance::history_size::{self, HistoryLimits, SizeLimiter};
 use crate::store::maintenance::index_builder::IndexBuilder;
 use crate::store::maintenance::{
-    catch_up, checkpoint_schedule, clock_sync, key_expiry, purge_log, staleness, wall_time,
+    catch_up, checkpoint_schedule, clock_sync, key_expiry, peer_port, purge_log, staleness,
+    wall_time,
 };
 use crate::store::options::StoreOptions;
 use crate::store::repair::history::{self as history_repair, StateRepairer, verify_values};
@@ -109,6 +110,10 @@ impl RaftStore {
         let membership = Arc::clone(&self.membership);
         self.spawn_restarting(context, "membership", membership, |it| it.run_maintenance());
         let replacer = self.spawn_state_repair(context);
+        let port = (Arc::clone(&self.router), self.state.clone(), self.identity.node_id);
+        self.spawn_restarting(context, "peer port", port, |(router, state, node_id)| {
+            peer_port::close(router, state, node_id)
+        });
         self.spawn_rpc_server(context, listener, replacer);
         self.spawn_checkpointing(context);
         let collector = Arc::new(GarbageCollector {

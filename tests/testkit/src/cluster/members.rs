@@ -67,6 +67,10 @@ impl Cluster {
             let path = cluster.directory().join("tokens.toml");
             credentials::write_token_file(&path)?;
             cluster.flags.push(format!("--security-tokens={}", path.display()));
+            if cluster.network.is_some() {
+                // The relays read the handshakes.
+                cluster.flags.push("--security-peer-allow-plaintext".to_owned());
+            }
             cluster.token = Some(credentials::ADMIN_TOKEN);
         }
         for (name, http, peer, relay) in members {

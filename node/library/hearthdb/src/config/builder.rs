@@ -70,11 +70,10 @@ impl Config {
     }
 
     /// Sets the address of Hearth's API, console and metrics. The default is 127.0.0.1:8080. Any but
-    /// a loopback address requires [TLS](Self::tls_files) and [tokens](Self::tokens_file).
+    /// a loopback address requires [TLS](Self::tls_files).
     ///
-    /// Without this setting or credentials, the node requires the token that it keeps in
-    /// `admin.token` in its data directory. With a loopback address, every local process is an
-    /// administrator.
+    /// Without [other tokens](Self::tokens_file) or `set("no_auth", true)`, the node requires the one
+    /// that it keeps in `admin.token` in its data directory.
     pub fn http_listen(self, address: impl Into<SocketAddr>) -> Self {
         self.set("http_listen", address.into())
     }

@@ -358,8 +358,18 @@ fn check_security(s: &Settings) -> Result<(), InvalidSetting> {
     Ok(())
 }
 
-/// Returns whether clients must authenticate.
-pub(super) fn requires_client_auth(s: &Settings) -> bool {
+/// Returns whether the node keeps an admin token in its data directory.
+pub(super) fn generates_token(s: &Settings) -> bool {
+    s.security_generate_token && !s.no_auth && !requires_client_auth(s)
+}
+
+/// Returns whether clients need credentials, and peers would otherwise need none.
+pub(super) fn generates_peer_secret(s: &Settings) -> bool {
+    (generates_token(s) || requires_client_auth(s)) && !has_peer_auth(s)
+}
+
+/// Returns whether the operator has configured credentials for clients.
+fn requires_client_auth(s: &Settings) -> bool {
     s.security_tokens.is_some() || s.security_client_ca.is_some()
 }
 
@@ -371,18 +381,20 @@ fn has_peer_auth(s: &Settings) -> bool {
 /// Rejects a non-loopback listener that is neither secured nor explicitly marked insecure.
 fn check_exposure(s: &Settings) -> Result<(), InvalidSetting> {
     let tls_ok = s.insecure || s.security_tls_cert.is_some();
-    let client_auth_ok = s.no_auth || requires_client_auth(s);
-    let peer_auth_ok = s.insecure || (has_peer_auth(s) && !s.security_peer_allow_plaintext);
+    let client_auth_ok = s.no_auth || requires_client_auth(s) || generates_token(s);
     let for_clients = [
         (tls_ok, "security.tls_cert and tls_key for TLS (or insecure)"),
         (client_auth_ok, "security.tokens for client authentication (or no_auth)"),
     ];
-    let peer_remedy = if has_peer_auth(s) {
-        "insecure, because security.peer_allow_plaintext allows unauthenticated peers"
+    let for_peers = [if s.security_peer_allow_plaintext {
+        (s.insecure, "insecure, because security.peer_allow_plaintext allows unauthenticated peers")
+    } else if generates_peer_secret(s) {
+        // Other machines cannot read the generated secret.
+        (false, "security.peer_secret, because a peer gets all data without a client's credentials")
     } else {
-        "security.peer_secret for peer authentication (or insecure)"
-    };
-    let for_peers = [(peer_auth_ok, peer_remedy)];
+        let remedy = "security.peer_secret for peer authentication (or insecure)";
+        (s.insecure || has_peer_auth(s), remedy)
+    }];
     let for_visitors = [(
         s.insecure || s.app_insecure || s.app_tls_cert.is_some(),
         "app.tls_cert and app.tls_key for TLS, or app.insecure behind a proxy",
@@ -502,19 +514,6 @@ pub(super) fn collect_warnings(s: &Settings, http_advertise: &str) -> Vec<Invali
         let reason = "anyone who can reach the peer port can join the cluster and read or modify \
                       all data. Remove this setting as soon as all nodes have peer credentials";
         warn("security.peer_allow_plaintext", reason.to_owned());
-    }
-    if requires_client_auth(s)
-        && !has_peer_auth(s)
-        && !s.compute_only
-        && AddressScope::of(&s.peer_listen) != AddressScope::Loopback
-    {
-        let reason = format!(
-            "client authentication is enabled, but peer port {} is unauthenticated. Anyone who \
-             can reach it can join the cluster and read or modify all data. Set \
-             security.peer_secret on all nodes",
-            s.peer_listen
-        );
-        warn("peer_listen", reason);
     }
     if let Some(listen) = &s.app_listen {
         if is_confined_to_container(listen) {

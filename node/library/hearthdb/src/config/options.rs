@@ -75,6 +75,8 @@ pub struct NodeOptions {
     pub(crate) security: SecurityFiles,
     /// Whether the node keeps an admin token in its data directory, and requires credentials.
     pub(crate) generates_token: bool,
+    /// Whether it authenticates its peers with a secret of its own.
+    pub(crate) generates_peer_secret: bool,
     pub(crate) backups: Option<BackupSchedule>,
     /// Zero if no backup is expected.
     pub(crate) backup_age_max: Duration,
@@ -171,7 +173,8 @@ impl NodeOptions {
                 idle_timeout: s.app_idle_timeout,
             },
             security: security_files(s, http_address),
-            generates_token: false,
+            generates_token: checks::generates_token(s),
+            generates_peer_secret: checks::generates_peer_secret(s),
             http_advertise,
             shutdown_delay: s.shutdown_delay,
             shutdown_quorum_timeout: s.shutdown_quorum_timeout,

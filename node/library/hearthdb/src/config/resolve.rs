@@ -8,7 +8,7 @@ use crate::config::options::NodeOptions;
 use crate::config::program::Program;
 use crate::config::settings::{DEFAULT_APP_LISTEN, Settings};
 use crate::config::sources::Sources;
-use crate::config::{checks, descriptors, memory, print, values};
+use crate::config::{descriptors, memory, print, values};
 use crate::settings::Check;
 
 /// Fits the defaults to this machine, and validates the settings of the node and the application.
@@ -72,14 +72,12 @@ pub(crate) fn node_options(
         memory::fit_defaults(&mut settings, is_explicit, limit, memory::has_wasteful_allocator())
     });
     check.warnings.extend(memory_warning.map(|reason| ("storage.memory_bytes_max", reason)));
+    // A stand-in must not open the data that its application keeps closed.
+    let is_stand_in = settings.store_only
+        && settings.accept_application.as_ref().is_some_and(|name| name != program.name);
+    settings.security_generate_token |= program.generates_token || is_stand_in;
     let mut options = NodeOptions::new(&settings, program.name, |key| sources.name_of(key))
         .map_err(|invalid| ConfigError(describe(invalid.key, &invalid.reason)))?;
-    settings.security_generate_token |= program.generates_token;
-    let generates_token = settings.security_generate_token
-        && !sources.contains("http_listen")
-        && !settings.no_auth
-        && !checks::requires_client_auth(&settings);
-    options.generates_token = generates_token;
     let stands_in_for = settings.accept_application.as_deref().filter(|_| settings.store_only);
     options.store.application = Some(hearthdb_raft::Application {
         name: stands_in_for.unwrap_or(program.name).to_owned(),
@@ -91,8 +89,6 @@ pub(crate) fn node_options(
 
     let value = |arg: &Arg| match check.lowered.iter().find(|(key, _)| arg.get_id() == key) {
         Some((_, count)) => values::ToToml::toml_value(count),
-        // As a file, the printed settings would otherwise open the node.
-        None if generates_token && arg.get_id() == "http_listen" => None,
         None => {
             settings.toml_value(arg.get_id().as_str()).or_else(|| print::raw_value(matches, arg))
         }

@@ -259,10 +259,10 @@ keys! {
         /// both APIs, and their own addresses then refuse these [default: http_listen]
         #[arg(value_name = "HOST:PORT", value_parser = parse_address)]
         pub http_admin_listen: Option<String>,
-        /// Allow serving clients without TLS, and peers without a secret or certificates, on
-        /// non-loopback addresses
+        /// Allow serving clients without TLS on non-loopback addresses, and also peers without a
+        /// secret or certificates if clients need no credentials
         pub insecure: bool,
-        /// Allow serving clients on non-loopback addresses without authentication
+        /// Serve clients without authentication, also on non-loopback addresses, and generate no token
         pub no_auth: bool,
 
         /// Address on which an application serves its own router. Programs that serve everything on
@@ -317,12 +317,13 @@ keys! {
         /// enables client authentication [default: no authentication]
         #[arg(value_name = "FILE")]
         pub security_tokens: Option<PathBuf>,
-        /// Require credentials, and keep an admin token in data_dir, unless http_listen, no_auth,
-        /// tokens or client_ca is set. Always on in an application
+        /// Require credentials, and keep an admin token in data_dir, unless no_auth, tokens or
+        /// client_ca is set. Always on in an application
         pub security_generate_token: bool,
         /// File with the cluster's shared secret: at least 32 characters, the same on every node.
         /// Peers use TLS and must prove that they know it. If the file has several lines, this node
-        /// authenticates with the first and accepts any of them from peers
+        /// authenticates with the first and accepts any of them from peers [default: if clients need
+        /// credentials, a generated one, which admits the nodes of this user on this machine]
         #[arg(value_name = "FILE")]
         pub security_peer_secret: Option<PathBuf>,
         /// PEM certificate for peer authentication, as an alternative to the shared secret. It must

@@ -186,6 +186,14 @@ impl Node {
         for (name, default) in defaults {
             command.env(name, std::env::var_os(name).unwrap_or_else(|| default.into()));
         }
+        // An application would generate a token. With credentials, this setting is an error.
+        let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        if !["HEARTH_SECURITY_TOKENS", "HEARTH_SECURITY_CLIENT_CA", "HEARTH_NO_AUTH"]
+            .iter()
+            .any(is_set)
+        {
+            command.env("HEARTH_NO_AUTH", "true");
+        }
         command
     }
 }

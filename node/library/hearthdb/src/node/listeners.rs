@@ -145,7 +145,7 @@ fn start_etcd(
         allows_lossy_snapshots: etcd.allows_lossy_snapshots,
         body_timeout: options.request_limits.body_timeout,
         write_timeout: options.request_limits.write_timeout,
-        peer_scheme: security.peers.as_ref().map_or("http", |_| "https"),
+        peer_scheme: security.files.peers.as_ref().map_or("http", |_| "https"),
         leader: LeaderMonitor::new(options.etcd_limits, options.store.election_timeout_max),
         scheduler: Arc::clone(scheduler),
         stopped: stopped.clone(),

@@ -3,9 +3,9 @@
 //! **Invariant.** Nothing is written to the data directory until the configuration is valid, the
 //! ports are bound and the directory is known to belong to this node.
 
-mod admin_token;
 pub(crate) mod check;
 mod compute_only;
+mod credentials;
 pub(crate) mod embedded;
 mod hosting;
 mod listeners;
@@ -143,10 +143,8 @@ pub(crate) async fn serve(
         .await
         .map_err(|error| NodeError::new(Kind::Bind, error))?;
     let app_address = application.socket.as_ref().map_or(Ok(http_address), |it| it.local_addr())?;
-    if options.generates_token {
-        admin_token::require(&mut security, &options.store)
-            .map_err(|error| NodeError::new(Kind::Store, error))?;
-    }
+    credentials::generate(&mut security, &options, http_address)
+        .map_err(|error| NodeError::new(Kind::Store, error))?;
     let security = Arc::new(security);
     let state = new_state(&options, &security, &host)?;
     let context = Context::new(&state)?;

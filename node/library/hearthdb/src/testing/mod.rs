@@ -315,6 +315,9 @@ fn node_options(app: &App, config: &Config) -> Result<NodeOptions, NodeError> {
     let mut options = app.resolve(config)?;
     // The directory and the ports are new, so no existing cluster can have this node as a member.
     options.store.bootstrap.discovery_period = Duration::ZERO;
+    options.generates_token = false;
+    // The relays read the peers' handshakes to partition them.
+    options.generates_peer_secret = false;
     Ok(options)
 }
 

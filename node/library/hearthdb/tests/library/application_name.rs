@@ -42,6 +42,7 @@ async fn another_application_is_refused_unless_it_renames_the_cluster() {
             format!("--peer-listen={}", peer[index]),
             format!("--http-listen={}", http[index]),
             "--request-timeout=50s".to_owned(),
+            "--no-auth".to_owned(),
         ]
     });
     let join = format!("--join={}", peer[0]);
@@ -50,12 +51,7 @@ async fn another_application_is_refused_unless_it_renames_the_cluster() {
     let old = start_ready("old", &first, &[]).await;
     wait_until("the old job", async || last_job(&old).await == "old").await;
     assert_refused("new", "old", &second).await;
-    assert_refused(
-        "new",
-        "old",
-        &[&second[..], &["--compute-only".into(), "--no-auth".into()]].concat(),
-    )
-    .await;
+    assert_refused("new", "old", &[&second[..], &["--compute-only".into()]].concat()).await;
     assert_eq!(status().await["members"].as_array().unwrap().len(), 1);
 
     let joined = start_ready("new", &second, &["--accept-application=old"]).await;

@@ -35,7 +35,8 @@ fn app(stores: mpsc::UnboundedSender<Store>) -> App {
 }
 
 async fn start_in(directory: &Path, app: App, flags: &[&str]) -> (Node, Client) {
-    let config = config([&PATIENT, flags].concat()).name("n1").data_dir(directory);
+    let config =
+        config([&PATIENT, flags].concat()).set("no_auth", true).name("n1").data_dir(directory);
     let any_port = ([127, 0, 0, 1], 0);
     let node = app.start(config.http_listen(any_port).peer_listen(any_port)).await.unwrap();
     let api = Client::new(node.http_address()).patient();

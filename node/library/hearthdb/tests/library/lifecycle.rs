@@ -23,7 +23,7 @@ const GREETING: Key<String> = Key::new("greeting");
 async fn start_error(app: App, flags: &[&str]) -> String {
     let directory = tempfile::tempdir().unwrap();
     let data_dir = format!("--data-dir={}/data", directory.path().display());
-    let own = [&*data_dir, "--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0"];
+    let own = [&*data_dir, "--http-listen=127.0.0.1:0", "--peer-listen=127.0.0.1:0", "--no-auth"];
     let error = app.start(config([&own, flags].concat())).await.err().unwrap().to_string();
     assert!(!directory.path().join("data").exists());
     error

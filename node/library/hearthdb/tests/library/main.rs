@@ -18,6 +18,7 @@ mod live_queries;
 mod local_reads;
 mod logs;
 mod once;
+mod ports;
 mod queues;
 mod rights;
 mod roles;

@@ -27,6 +27,7 @@ impl Machine {
 
     fn config(&self) -> Config {
         let config = config().name("n1").data_dir(&self.data_dir).peer_listen(self.peer);
+        let config = config.set("no_auth", true);
         config.http_listen(free_address().unwrap()).initial_cluster([("n1", self.peer)])
     }
 

@@ -172,6 +172,12 @@ impl PeerRegistry {
         self.security.is_none() || !matches!(peer, PeerIdentity::Anonymous)
     }
 
+    /// Returns whether `peer` may become a member. A port that has yet to be closed is open only to
+    /// those that are members already.
+    pub(crate) fn may_join(&self, peer: &PeerIdentity) -> bool {
+        self.is_authenticated(peer) || self.security().is_some_and(PeerSecurity::admits_anyone)
+    }
+
     /// Returns the addresses at which another cluster has responded since the last call, by the ID
     /// of the member that was expected.
     pub(crate) fn take_foreign_addresses(&self) -> BTreeMap<u64, String> {

@@ -7,6 +7,8 @@
 //! guesses against it offline. Secrets must therefore be long, and each guess costs
 //! [`PBKDF2_ITERATIONS`] iterations.
 //!
+//! **Generated secrets.** Each node of one machine can have its own instead: see [`generated`].
+//!
 //! **Certificates.** Certificates are issued by a CA that signs only for nodes. A member's name
 //! must be a DNS name in its certificate, so that one member cannot impersonate another. See
 //! [`PeerIdentity::allows_name`] and its callers.
@@ -16,12 +18,15 @@
 //! disabled, so a peer that authenticated with a revoked secret must authenticate again when it
 //! reconnects.
 
+mod generated;
+
 use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
 use arc_swap::ArcSwap;
+use hearthdb_storage::disk::data_dir::peer_secret::{self, PeerSecretFile};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{
     AlwaysResolvesClientRawPublicKeys, Resumption, verify_server_cert_signed_by_trust_anchor,
@@ -52,6 +57,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
 use crate::transport::socket::endpoint::Endpoint;
 use crate::transport::socket::stream::{PeerReader, PeerWriter};
 use crate::transport::socket::tcp::TcpStream;
+use crate::transport::socket::tls::generated::{GeneratedSecret, PATH_REQUEST};
 use crate::transport::socket::{options, stream};
 
 /// Minimum length of a secret, in characters.
@@ -91,6 +97,8 @@ pub struct PeerSecurity {
     /// Whether plaintext peer connections are also accepted and dialed, for use during a migration
     /// to TLS.
     allow_plaintext: bool,
+    /// `None` if the operator has configured the credentials.
+    generated: Option<Arc<GeneratedSecret>>,
 }
 
 impl fmt::Debug for PeerSecurity {
@@ -158,12 +166,39 @@ impl PeerSecurity {
         Ok(Arc::new(Self {
             tls: ArcSwap::from_pointee(TlsContexts::new(credentials)?),
             allow_plaintext,
+            generated: None,
         }))
+    }
+
+    /// Creates the settings of a node whose peers are on its machine, and read each other's secrets.
+    /// A node without a peer port has no `file`.
+    ///
+    /// # Errors
+    /// Same as [`PeerSecurity::new`].
+    pub fn with_generated_secret(
+        file: Option<PeerSecretFile>,
+        allow_plaintext: bool,
+    ) -> Result<Arc<Self>, String> {
+        let secret = file.as_ref().map_or_else(peer_secret::generate, |file| file.secret.clone());
+        Ok(Arc::new(Self {
+            tls: ArcSwap::from_pointee(TlsContexts::new(PeerCredentials::Secrets(vec![secret]))?),
+            allow_plaintext,
+            generated: Some(Arc::new(GeneratedSecret::new(file))),
+        }))
+    }
+
+    pub(crate) fn generated_secret(&self) -> Option<&Arc<GeneratedSecret>> {
+        self.generated.as_ref()
+    }
+
+    /// Returns whether the operator has allowed peers without credentials.
+    pub(crate) fn admits_anyone(&self) -> bool {
+        self.allow_plaintext
     }
 
     /// Returns whether every peer must authenticate.
     pub(crate) fn is_required(&self) -> bool {
-        !self.allow_plaintext
+        !self.allow_plaintext && !self.generated.as_ref().is_some_and(|it| it.has_plaintext_peers())
     }
 
     /// Uses `credentials` for new connections. Existing connections stay open.
@@ -181,11 +216,31 @@ impl PeerSecurity {
         tls.wrap_stream(stream.into())
     }
 
-    async fn connect(&self, stream: TcpStream) -> io::Result<PeerStream> {
-        let tls = self.tls.load_full();
-        let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
-        let stream = tls.connector.connect(name, stream).await.map_err(explain_tls_error)?;
-        tls.wrap_stream(stream.into())
+    /// Authenticates on `stream`, or on another connection from `dial`.
+    async fn connect(
+        &self,
+        mut stream: TcpStream,
+        dial: impl Future<Output = io::Result<TcpStream>>,
+    ) -> io::Result<PeerStream> {
+        let own = self.tls.load_full();
+        let Some(generated) = &self.generated else { return own.connect(stream).await };
+        let reason = match generated::request_path(&mut stream).await {
+            Ok(path) => match generated.contexts_of(path).await {
+                Ok(contexts) => return contexts.connect(stream).await,
+                Err(error) => format!("cannot use the peer's secret ({error})"),
+            },
+            Err(error) if !self.is_required() => return Err(error),
+            Err(_) => {
+                stream = dial.await?;
+                "the peer has generated no secret".to_owned()
+            }
+        };
+        // The peer may have a copy of this node's secret.
+        own.connect(stream).await.map_err(|error| {
+            let remedy = "Unless all nodes require credentials, and run as one user on one machine, \
+                          each needs the same security.peer_secret";
+            io::Error::new(error.kind(), format!("{reason}. {remedy}"))
+        })
     }
 }
 
@@ -193,10 +248,6 @@ impl PeerSecurity {
 ///
 /// # Errors
 /// Returns connection errors, and fails if the caller cannot be authenticated.
-#[cfg_attr(
-    not(all(test, feature = "simulation")),
-    expect(unused_mut, reason = "peeking at a simulated connection requires mutable access")
-)]
 pub(crate) async fn accept(
     mut stream: TcpStream,
     security: Option<&PeerSecurity>,
@@ -209,9 +260,14 @@ pub(crate) async fn accept(
     if stream.peek(&mut first_byte).await? == 0 {
         return Err(io::ErrorKind::ConnectionAborted.into());
     }
-    if first_byte == [TLS_HANDSHAKE_BYTE] {
+    if let Some(generated) =
+        security.generated.as_ref().filter(|_| first_byte[0] == PATH_REQUEST[0])
+    {
+        generated.send_path(&mut stream).await?;
         security.accept(stream).await.map(AcceptOutcome::Allowed)
-    } else if security.allow_plaintext {
+    } else if first_byte == [TLS_HANDSHAKE_BYTE] {
+        security.accept(stream).await.map(AcceptOutcome::Allowed)
+    } else if !security.is_required() {
         plaintext_stream(stream).map(AcceptOutcome::Allowed)
     } else {
         plaintext_stream(stream).map(AcceptOutcome::TlsRequired)
@@ -236,8 +292,8 @@ pub(crate) async fn connect(
     let Some(security) = security else {
         return plaintext_stream(dial().await?);
     };
-    match security.connect(dial().await?).await {
-        Err(_) if security.allow_plaintext => plaintext_stream(dial().await?),
+    match security.connect(dial().await?, dial()).await {
+        Err(_) if !security.is_required() => plaintext_stream(dial().await?),
         connected => connected,
     }
 }
@@ -367,6 +423,12 @@ impl TlsContexts {
         client.enable_sni = false;
         let (acceptor, connector) = (Arc::new(server).into(), Arc::new(client).into());
         Self { acceptor, connector, uses_certificates }
+    }
+
+    async fn connect(&self, stream: TcpStream) -> io::Result<PeerStream> {
+        let name = ServerName::try_from(PLACEHOLDER_SERVER_NAME).map_err(io::Error::other)?;
+        let stream = self.connector.connect(name, stream).await.map_err(explain_tls_error)?;
+        self.wrap_stream(stream.into())
     }
 
     fn wrap_stream(&self, stream: TlsStream<TcpStream>) -> io::Result<PeerStream> {

@@ -50,7 +50,14 @@ async fn exchange(
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let server = tokio::spawn(async move {
-        let (stream, _) = listener.accept().await.unwrap();
+        let (mut stream, _) = listener.accept().await.unwrap();
+        let mut first = [0];
+        stream.peek(&mut first).await?;
+        if first[0] == PATH_REQUEST[0] && callee.as_ref().is_some_and(|it| it.generated.is_none()) {
+            // The handshake would find an invalid frame, and the caller then connects again.
+            drop(stream);
+            (stream, _) = listener.accept().await.unwrap();
+        }
         let AcceptOutcome::Allowed(mut secured) = accept(stream, callee.as_deref()).await? else {
             return Err(io::Error::other("TLS is required"));
         };
@@ -89,6 +96,32 @@ async fn accepts_peer_with_matching_secret() {
     assert!(error.contains("a different security.peer_secret"), "{error}");
     let error = exchange(secrets(&[NEW, OLD]), secrets(&[OLD])).await.unwrap_err();
     assert!(error.contains("rejected this node's security.peer_secret"), "{error}");
+}
+
+#[tokio::test]
+async fn generated_secret_admits_only_those_who_can_read_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let generated = |file| Some(PeerSecurity::with_generated_secret(file, false).unwrap());
+    let open = |name| PeerSecretFile::open(&dir.path().join(name)).unwrap();
+    let file = open("n1");
+    let copy = secrets(&[&file.secret]);
+    let n1 = generated(Some(file));
+    for peer in [generated(Some(open("n2"))), copy] {
+        exchange(peer.clone(), n1.clone()).await.unwrap();
+        exchange(n1.clone(), peer).await.unwrap();
+    }
+    exchange(generated(None), n1.clone()).await.unwrap();
+
+    // As in another container, the path does not lead to the file.
+    let file = open("n3");
+    hearthdb_io::fs::remove_file(&file.path).unwrap();
+    for stranger in [None, secrets(&[OLD])] {
+        exchange(stranger, n1.clone()).await.unwrap_err();
+    }
+    for stranger in [secrets(&[OLD]), generated(Some(file))] {
+        let error = exchange(n1.clone(), stranger).await.unwrap_err();
+        assert!(error.contains("the same security.peer_secret"), "{error}");
+    }
 }
 
 #[tokio::test]

@@ -28,6 +28,10 @@ pub const CONFIRMED_FILE: &str = "confirmed";
 pub const BOOTSTRAP_FILE: &str = "bootstrap";
 /// The token that a node has generated. It stays when the data is replaced.
 pub const ADMIN_TOKEN_FILE: &str = "admin.token";
+/// The [secret](super::peer_secret) that a node has generated. It stays too.
+pub const PEER_SECRET_FILE: &str = "peer.secret";
+/// An empty file that lets members connect without [`PEER_SECRET_FILE`].
+pub const PEER_PLAINTEXT_FILE: &str = "peer-plaintext";
 /// File that holds the [identity](super::Identity).
 pub const IDENTITY_FILE: &str = "identity.json";
 /// The checksum and a copy of [`IDENTITY_FILE`], which has no checksum itself. It is inside the log
@@ -62,7 +66,7 @@ pub fn is_system_entry(name: &str) -> bool {
     ];
     // Files deleted while open on NFS or FUSE, and per-user trash directories.
     const PREFIXES: [&str; 3] = [".nfs", ".fuse_hidden", ".Trash-"];
-    name == ADMIN_TOKEN_FILE
+    [ADMIN_TOKEN_FILE, PEER_SECRET_FILE, PEER_PLAINTEXT_FILE].contains(&name)
         || NAMES.contains(&name)
         || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

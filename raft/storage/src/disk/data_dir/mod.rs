@@ -10,6 +10,7 @@
 //! DIR/spare/         replaced value files, until every value is verified
 //! DIR/clock          anchor between the wall clock and the cluster clock
 //! DIR/admin.token    the token that the node has generated, if any
+//! DIR/peer.secret    the secret that it has generated for its peer port, if any
 //! DIR/ballast        space reserved for deletes, votes and startup on a full disk
 //! ```
 //!
@@ -26,6 +27,7 @@ mod error;
 mod identity;
 mod layout;
 mod operator;
+pub mod peer_secret;
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -54,8 +56,8 @@ pub use crate::disk::data_dir::identity::{
 };
 pub use crate::disk::data_dir::layout::{
     ADMIN_TOKEN_FILE, BACKUP_DOWNLOAD_FILE, BOOT_CLOCK_FILE, BOOTSTRAP_FILE, CLOCK_FILE,
-    CONFIRMED_FILE, IDENTITY_FILE, LOCK_FILE, LOG_DIR, QUARANTINE_FILE, REFUSAL_FILE,
-    STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE, is_system_entry,
+    CONFIRMED_FILE, IDENTITY_FILE, LOCK_FILE, LOG_DIR, PEER_PLAINTEXT_FILE, PEER_SECRET_FILE,
+    QUARANTINE_FILE, REFUSAL_FILE, STATE_COPY_DIR, STATE_DIR, SUPERSEDED_FILE, is_system_entry,
 };
 pub(crate) use crate::disk::data_dir::layout::{IDENTITY_COPY_FILE, SPARE_DIR};
 pub use crate::disk::data_dir::operator::{

@@ -8,11 +8,13 @@
 //! Clients write and read through both APIs of any node whose `/readyz` succeeds, as they would
 //! behind a load balancer. The nodes are restarted one at a time with the other release, and no
 //! request may fail. After the rollback, all nodes are upgraded again, the upgrade is committed,
-//! and they are restarted once more. Every node must then have exactly the acknowledged data. If
-//! the feature level has changed, the previous release must refuse to start.
+//! which closes the peer ports, and they are restarted once more. Every node must then have exactly
+//! the acknowledged data. If the feature level has changed, the previous release must refuse to
+//! start.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use hearthdb_etcd_api::path;
@@ -21,7 +23,8 @@ use hearthdb_etcd_api::proto::{
 };
 use hearthdb_testkit::etcd_requests::{put_request, range, txn};
 use hearthdb_testkit::load::balanced::{BalancedLoad, ROOT};
-use hearthdb_testkit::{Cluster, Options};
+use hearthdb_testkit::peer::requires_authentication;
+use hearthdb_testkit::{Cluster, Options, wait};
 
 /// Time for which a stopping node still accepts requests. It spans several readiness checks by the
 /// clients.
@@ -73,6 +76,7 @@ async fn check(cluster: &mut Cluster, previous_release: &Path, clients: usize) -
             rolling_restart(cluster, &load, program).await?;
         }
         let level = commit(cluster, level_before).await?;
+        wait_for_closed_peer_ports(cluster).await?;
         // The last restart then recovers values that were written at either level.
         expected.extend(write_keys(cluster, INITIAL_KEYS / 4, "overwritten").await?);
         rolling_restart(cluster, &load, None).await?;
@@ -158,6 +162,15 @@ async fn commit(cluster: &Cluster, level_before: u16) -> Result<u16> {
         "the cluster is not at level {level_max}"
     );
     Ok(level_max)
+}
+
+/// The nodes have tokens but no peer secret, so they generate their own.
+async fn wait_for_closed_peer_ports(cluster: &Cluster) -> Result<()> {
+    for node in cluster.nodes() {
+        let check = async || requires_authentication(node.peer).await.ok_or(&node.name);
+        wait::until(Duration::from_secs(60), "a closed peer port", check).await?;
+    }
+    Ok(())
 }
 
 /// Sets the first `count` keys to values that contain `label`, and returns them.
