@@ -12,6 +12,7 @@ use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
 use hearthdb_api::text::time::parse_system_time;
 use serde::{Deserialize, Serialize};
 
+use super::live_state::LiveState;
 use crate::support::import::quote;
 
 /// A key to export or import.
@@ -56,6 +57,17 @@ pub(crate) struct Line {
 pub(crate) struct Begin {
     /// The revision at which all keys were read.
     pub(crate) revision: u64,
+    /// Present if the prefix of the export has named such keys, so that an import takes them.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) include: Option<LiveState>,
+}
+
+impl Begin {
+    /// Returns the first line of an export of `prefix`.
+    pub(crate) fn line(revision: u64, prefix: &str) -> Line {
+        let begin = Self { revision, include: LiveState::of(prefix) };
+        Line { begin_export: Some(begin), ..Line::default() }
+    }
 }
 
 /// The last line of an export. Without it, the export is incomplete.

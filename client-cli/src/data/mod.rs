@@ -8,6 +8,7 @@ pub(crate) mod column;
 pub(crate) mod csv;
 pub(crate) mod export_format;
 pub(crate) mod flat;
+pub(crate) mod live_state;
 pub(crate) mod moment;
 pub(crate) mod printer;
 pub(crate) mod rows;

@@ -4,9 +4,10 @@ use std::io;
 
 use hearth_client::client::Client;
 use hearth_client::error::Error;
-use hearth_client::txn::{Op, Txn};
+use hearth_client::kv::Consistency;
+use hearth_client::txn::{Condition, Op, Txn};
 use hearthdb_api::kv::PAGE_KEYS_MAX;
-use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo, TableList};
+use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo, TableList, TableSummary};
 use serde_json::json;
 
 use crate::support::bulk_write::send;
@@ -43,17 +44,39 @@ pub(crate) fn check_room(
     )))
 }
 
-/// Writes the entry of the table with `prefix`.
+/// Replaces the declaration that the import has `seen` with `info`. Returns `false`, and writes nothing, if
+/// another client has made a different one meanwhile.
 pub(crate) async fn declare(
     client: &Client,
-    prefix: &str,
+    seen: &TableSummary,
     info: &TableInfo,
-) -> Result<(), Failure> {
-    let key = format!("{CATALOG_PREFIX}{prefix}");
+) -> Result<bool, Failure> {
+    let key = format!("{CATALOG_PREFIX}{}", seen.prefix);
     let value = serde_json::to_vec(info).map_err(io::Error::from)?;
+    let wanted = TableSummary::new(&seen.prefix, Some(&value));
     let put = Op::put(key.clone(), value.into(), Some(JSON_CONTENT_TYPE.to_owned()), None, None);
-    match send(client, &Txn::unconditional([put])).await {
-        Err(Failure::Client(Error::Api(problem))) => Err(write_failure(&key, problem)),
-        result => result.map(drop),
+    // The list of tables has no revision of an entry, so only a refusal leads to it.
+    let mut revision: Option<u64> = None;
+    loop {
+        let exists = revision.is_none().then_some(false);
+        let condition = Condition { key: key.clone(), revision, exists, ..Condition::default() };
+        let txn = Txn { conditions: vec![condition], ..Txn::unconditional([put.clone()]) };
+        match send(client, &txn).await {
+            Ok(response) if response.succeeded => return Ok(true),
+            Ok(_) => {}
+            Err(Failure::Client(Error::Api(problem))) => return Err(write_failure(&key, problem)),
+            Err(failure) => return Err(failure),
+        }
+        let stored = client.kv_get(&key, Consistency::Linearizable).await?;
+        let current = TableSummary::new(&seen.prefix, stored.as_ref().map(|it| &*it.bytes));
+        if current.is_declared && !has_declaration(seen, &current) {
+            return Ok(current == wanted);
+        }
+        revision = stored.map(|stored| stored.revision);
     }
+}
+
+/// Returns whether `table` is `declared`, apart from its rows and indexes.
+pub(crate) fn has_declaration(table: &TableSummary, declared: &TableSummary) -> bool {
+    *table == TableSummary { rows: table.rows, indexes: table.indexes.clone(), ..declared.clone() }
 }

@@ -30,13 +30,13 @@ pub(crate) enum Existing {
     Compare,
     Skip,
     Overwrite,
-    /// Like `Overwrite`, for a table that had no rows.
-    Impossible,
+    /// Like `Compare`, for a table that had no rows. Only another client can have written the key since.
+    Unexpected,
 }
 
 impl Existing {
     fn is_kept(self) -> bool {
-        matches!(self, Self::Compare | Self::Skip)
+        self != Self::Overwrite
     }
 }
 
@@ -87,8 +87,9 @@ pub(crate) async fn write_keys(
             return Ok(());
         }
         writer.write_page(&mut page).await?;
-        if existing == Existing::Impossible
+        if existing == Existing::Unexpected
             && writer.counts.refused == 0
+            && !writer.expects_existing
             && !writer.bulk.is_cluster_busy()
         {
             for mut page in writer.write_overlapping(&mut keys).await? {

@@ -4,24 +4,17 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_client::backup::Header;
-use hearthdb_model::keys::{
-    DELETED_WEB_SESSION_PREFIX, QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX,
-};
 
 use super::list::BeforeArgs;
 use crate::data::backup::items::{Item, SESSION_EXPIRY_MIN, read_items};
 use crate::data::backup::summary::{format_taken, omitted_lines};
 use crate::data::csv::{AGES_HEADER, age_row};
 use crate::data::export_format::{Begin, End, Entry, Line};
+use crate::data::live_state::LiveState;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
 use crate::support::progress::{output_counter, spinner};
 use crate::support::text::format_count;
-
-/// The keys that only a prefix at or below these selects. Their import would repeat jobs, and undo
-/// logouts.
-const EXPLICIT_PREFIXES: [&str; 4] =
-    [QUEUE_PREFIX, SCHEDULE_PREFIX, WEB_SESSION_PREFIX, DELETED_WEB_SESSION_PREFIX];
 
 /// Prints keys or an age list from a backup. Needs neither a cluster nor the server program.
 #[derive(Debug, clap::Args)]
@@ -74,17 +67,14 @@ async fn export_keys(
     let mut offset_ms = 0;
     let mut unselected_keys = 0;
     let (mut end, catalog) = (End::default(), End::catalog_prefix(prefix));
-    let is_unselected = |key: &[u8]| {
-        let mut others = EXPLICIT_PREFIXES.iter().filter(|other| !prefix.starts_with(**other));
-        others.any(|other| key.starts_with(other.as_bytes()))
-    };
+    let is_unselected = |key: &[u8]| LiveState::of(key) != LiveState::of(prefix);
     let progress = output_counter("keys read", output);
     let header = read_items(file, |item| {
         progress.inc(u64::from(matches!(item, Item::Key { .. })));
         match item {
             Item::Header { revision, clock_offset_ms } => {
                 offset_ms = clock_offset_ms;
-                output.json(&Line { begin_export: Some(Begin { revision }), ..Line::default() })?;
+                output.json(&Begin::line(revision, prefix))?;
             }
             Item::Key { key, value, .. }
                 if catalog.as_ref().is_some_and(|catalog| key.starts_with(catalog.as_bytes())) =>

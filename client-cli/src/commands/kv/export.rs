@@ -60,10 +60,7 @@ impl Export {
             next = paginator.next_raw_page().await;
             let page = encoded.await.map_err(|error| Failure::Failed(error.to_string()))??;
             if revision.replace(page.revision).is_none() {
-                output.json(&Line {
-                    begin_export: Some(Begin { revision: page.revision }),
-                    ..Line::default()
-                })?;
+                output.json(&Begin::line(page.revision, &options.prefix))?;
             }
             output.bytes(&page.lines)?;
             keys += page.keys;

@@ -11,6 +11,7 @@ mod etcd_lease;
 mod exactly_once;
 mod formats;
 mod hold;
+mod imports;
 mod indexes;
 mod keys;
 mod plain_sled;

@@ -6,6 +6,7 @@ use hearthdb_api::tables::{CATALOG_PREFIX, TableInfo};
 
 use crate::commands::kv::format::format_key_count;
 use crate::data::export_format::{End, Entry, Line};
+use crate::data::live_state::LiveState;
 use crate::import::input::Input;
 use crate::import::json;
 use crate::import::report::Place;
@@ -18,6 +19,8 @@ pub(super) struct Contents {
     pub(super) staged: Staged,
     /// Number of keys that were skipped because they are attached to a session.
     pub(super) session_keys: u64,
+    /// Number of keys of jobs and web sessions that were skipped.
+    pub(super) not_included: u64,
     /// The declarations of the exported tables by their prefixes, unless they are among the keys.
     pub(super) tables: BTreeMap<String, TableInfo>,
 }
@@ -26,6 +29,8 @@ struct LineReader {
     staging: Staging,
     skip_session_keys: bool,
     session_keys: u64,
+    included: Vec<LiveState>,
+    not_included: u64,
     /// Number of lines with a key, whether they are valid or not.
     keys: u64,
     has_begun: bool,
@@ -33,18 +38,24 @@ struct LineReader {
 }
 
 /// Reads all of `input`. Fails if it is an incomplete export.
-pub(super) fn read(input: &mut Input, skip_session_keys: bool) -> Result<Contents, String> {
+pub(super) fn read(
+    input: &mut Input,
+    skip_session_keys: bool,
+    included: &[LiveState],
+) -> Result<Contents, String> {
     reject_foreign_format(input.rest())?;
     let mut reader = LineReader {
         staging: Staging::new()?,
         skip_session_keys,
         session_keys: 0,
+        included: included.to_vec(),
+        not_included: 0,
         keys: 0,
         has_begun: false,
         end: None,
     };
     json::read_objects(input, |place, object| reader.add_line(place, object))?;
-    let LineReader { staging, session_keys, keys, has_begun, end, .. } = reader;
+    let LineReader { staging, session_keys, not_included, keys, has_begun, end, .. } = reader;
     let mut tables = match end {
         Some(end) if end.keys == keys => end.tables,
         Some(end) => {
@@ -63,7 +74,7 @@ pub(super) fn read(input: &mut Input, skip_session_keys: bool) -> Result<Content
         None => BTreeMap::new(),
     };
     tables.retain(|prefix, _| !staging.contains(&format!("{CATALOG_PREFIX}{prefix}")));
-    Ok(Contents { staged: staging.finish()?, session_keys, tables })
+    Ok(Contents { staged: staging.finish()?, session_keys, not_included, tables })
 }
 
 impl LineReader {
@@ -78,7 +89,10 @@ impl LineReader {
                 self.keys += 1;
                 return self.add_entry(place, line.into_entry().map_err(add_remedy)?);
             }
-            (Some(_), None, true) if !self.has_begun && self.keys == 0 => self.has_begun = true,
+            (Some(begin), None, true) if !self.has_begun && self.keys == 0 => {
+                self.has_begun = true;
+                self.included.extend(begin.include);
+            }
             (None, Some(end), true) if self.has_begun => self.end = Some(end),
             _ => {
                 return Err("`begin_export` must be alone on the first line, and `end_export` on \
@@ -91,6 +105,10 @@ impl LineReader {
 
     fn add_entry(&mut self, place: Place, entry: Entry) -> Result<(), String> {
         let Entry { key, value, content_type, expires_at, has_session } = entry;
+        if LiveState::of(&key).is_some_and(|kind| !self.included.contains(&kind)) {
+            self.not_included += 1;
+            return Ok(());
+        }
         let staged = match (has_session, self.skip_session_keys) {
             (false, _) => {
                 let (key, value) = (key.clone(), value.into());

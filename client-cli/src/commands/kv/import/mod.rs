@@ -6,11 +6,12 @@ use std::path::PathBuf;
 use hearth_client::client::Client;
 use hearth_client::error::Code;
 use hearth_client::kv::Consistency;
-use hearthdb_api::tables::TableInfo;
+use hearthdb_api::tables::{TableInfo, TableSummary};
 use serde::Serialize;
 
 use self::lines::Contents;
 use super::format::format_key_count;
+use crate::data::live_state::LiveState;
 use crate::import::catalog;
 use crate::import::input::Input;
 use crate::import::writer::{Counts, Existing, write_keys};
@@ -33,8 +34,10 @@ mod lines;
         users or roles, so protect this cluster before you import confidential keys.\n\n\
         A key that exists with another value is kept and listed, unless you pass --overwrite or \
         --skip-existing. So is a row that an index refuses, with the row that has its unique value. \
-        The import continues, and then exits with code 1.\n\
-        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\",\"refused\"}.")]
+        The import continues, and then exits with code 1.\n\n\
+        Jobs and web sessions are skipped, unless you pass --include, or the export's prefix began \
+        with theirs, such as hearth/queues/.\n\
+        With -o json: {\"set\",\"kept\",\"expired\",\"session_keys\",\"not_included\",\"refused\"}.")]
 pub struct Import {
     /// Input file; `-` reads from stdin
     #[arg(default_value = "-")]
@@ -48,6 +51,9 @@ pub struct Import {
     /// Skip keys that are attached to a session or an etcd lease, instead of failing
     #[arg(long)]
     pub skip_session_keys: bool,
+    /// Also import these keys. A job then runs here too, and a logout since the export is undone
+    #[arg(long, value_name = "KINDS", value_delimiter = ',')]
+    include: Vec<LiveState>,
     #[command(flatten)]
     fencing: FenceArgs,
 }
@@ -56,8 +62,9 @@ impl Import {
     /// Checks the input, writes its keys and prints their number.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
         let client = &self.fencing.fenced_client(client)?;
-        let Contents { staged, session_keys, tables } =
-            Input::parse(&self.file, output, |input| lines::read(input, self.skip_session_keys))?;
+        let read = |input: &mut Input| lines::read(input, self.skip_session_keys, &self.include);
+        let Contents { staged, session_keys, not_included, tables } =
+            Input::parse(&self.file, output, read)?;
         if !tables.is_empty() {
             declare_missing(client, &tables, output).await?;
         }
@@ -82,14 +89,15 @@ impl Import {
             (kept, "already existed"),
             (expired, "skipped (expired)"),
             (session_keys, "skipped (attached to a session)"),
+            (not_included, "skipped (jobs and web sessions; see --include)"),
             (refused, "refused"),
         ] {
             if count > 0 {
                 summary.push_str(&format!(", {count} {reason}"));
             }
         }
-        output
-            .json_or_line(&ImportOutput { set, kept, expired, session_keys, refused }, &summary)?;
+        let result = ImportOutput { set, kept, expired, session_keys, not_included, refused };
+        output.json_or_line(&result, &summary)?;
         output.flush()?;
         if refused > 0 { Err(Failure::Reported) } else { Ok(()) }
     }
@@ -102,6 +110,7 @@ struct ImportOutput {
     kept: u64,
     expired: u64,
     session_keys: u64,
+    not_included: u64,
     refused: u64,
 }
 
@@ -118,12 +127,13 @@ async fn declare_missing(
     let missing = Vec::from_iter(entries.filter(|(prefix, _)| !is_declared(prefix)));
     catalog::check_room(&tables, &missing)?;
     for (prefix, info) in missing {
-        match catalog::declare(client, prefix, info).await {
+        match catalog::declare(client, &TableSummary::new(prefix, None), info).await {
             // A token for the table alone may still write its rows.
             Err(Failure::Client(error)) if error.has_code(Code::Forbidden) => {
                 output.note(&format!("the table {prefix} stays without its types: {error}"));
             }
-            result => result?,
+            // A declaration that has been made meanwhile stays, like an earlier one.
+            result => _ = result?,
         }
     }
     Ok(())

@@ -24,7 +24,7 @@ const EXPORT: &str = r#"{"begin_export":{"revision":7}}
 fn read_from(source: impl Read + 'static, skip_session_keys: bool) -> Result<Contents, String> {
     let mut notes = Vec::new();
     let mut output = Output::to_writers(Format::Table, sink(), &mut notes);
-    let read = |input: &mut Input| lines::read(input, skip_session_keys);
+    let read = |input: &mut Input| lines::read(input, skip_session_keys, &[]);
     let contents = Input::parse_reader(Box::new(source), &mut output, read);
     drop(output);
     contents.map_err(|reason| String::from_utf8(notes).unwrap() + &reason)

@@ -45,8 +45,8 @@ use crate::support::text::format_count;
         cell without quotes is null.\n\n\
         Nothing is written if a row has a value of the wrong type or with several meanings, lacks a \
         required column, or cannot be read by the application. The first 20 such rows are reported. A \
-        row that an index refuses is reported too, but the others are written. In both cases, the exit \
-        code is 1. The import is not atomic; if it is interrupted, repeat it with --skip-existing.\n\n\
+        row that an index refuses, or that another client has created meanwhile, is reported too, but \
+        the others are written. In both cases, the exit code is 1. The import is not atomic; if it is interrupted, repeat it with --skip-existing.\n\n\
         With -o json: {\"imported\",\"kept\",\"refused\"}.")]
 pub struct Import {
     /// Name or prefix of the table
@@ -103,7 +103,7 @@ impl Import {
         let encoder = RowEncoder::new(&self, table, &key_names, stated.as_ref());
         let mut encoder = encoder.map_err(Failure::Failed)?;
         let mut staged = Input::parse(&self.file, output, |input| encoder.stage(input))?;
-        if self.overwrite && !self.drop_columns && table.rows > 0 {
+        if self.overwrite && !self.drop_columns {
             checks::check_dropped_columns(client, table, &mut staged, output).await?;
         }
         if table.has_application {
@@ -122,10 +122,10 @@ impl Import {
     ) -> Result<(), Failure> {
         let total = format_count(staged.keys, "row");
         let mut counts = Counts::default();
-        let existing = match (self.skip_existing, table.rows) {
+        let existing = match (self.skip_existing, self.overwrite) {
             (true, _) => Existing::Skip,
-            (false, 0) => Existing::Impossible,
-            (false, _) => Existing::Overwrite,
+            (false, true) => Existing::Overwrite,
+            (false, false) => Existing::Unexpected,
         };
         let written = write_keys(client, staged, existing, "rows", &mut counts, output).await;
         let Counts { set, kept, refused, .. } = counts;
@@ -246,15 +246,21 @@ async fn declare(
     info: &TableInfo,
 ) -> Result<(), Failure> {
     let declared = TableSummary::new(&table.prefix, Some(json!(info).to_string().as_bytes()));
-    if *table == (TableSummary { rows: table.rows, indexes: table.indexes.clone(), ..declared }) {
+    if catalog::has_declaration(table, &declared) {
         return Ok(());
     }
     catalog::check_room(tables, &[(&table.prefix, info)])?;
-    match catalog::declare(client, &table.prefix, info).await {
+    match catalog::declare(client, table, info).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Failure::Failed(format!(
+            "nothing was imported: another client has declared {} differently while the input was \
+             read. Repeat the command",
+            table.name
+        ))),
         // A token for the table alone may still write its rows.
         Err(Failure::Client(error)) if table.is_declared && error.has_code(Code::Forbidden) => {
             Ok(())
         }
-        result => result,
+        Err(failure) => Err(failure),
     }
 }
