@@ -6,6 +6,7 @@
 pub(crate) mod backup;
 pub(crate) mod column;
 pub(crate) mod csv;
+pub(crate) mod dropped_table;
 pub(crate) mod export_format;
 pub(crate) mod flat;
 pub(crate) mod live_state;

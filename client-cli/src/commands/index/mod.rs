@@ -8,7 +8,7 @@ use crate::support::output::Output;
 pub mod create;
 pub mod drop;
 pub mod list;
-mod wait;
+pub(super) mod wait;
 
 /// Subcommands of `hearth index`.
 #[derive(Debug, clap::Subcommand)]

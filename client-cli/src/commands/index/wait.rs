@@ -11,7 +11,7 @@ use crate::support::progress::progress_bar;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Waits until the index `name` has left `state`, and returns it unless it is gone.
-pub(super) async fn wait_while(
+pub(crate) async fn wait_while(
     client: &Client,
     name: &str,
     state: IndexState,

@@ -2,12 +2,16 @@
 
 use hearth_client::client::Client;
 use hearth_client::cluster::Member;
-use hearth_client::kv::{Consistency, DeleteOptions};
+use hearth_client::indexes::IndexState;
+use hearth_client::kv::Consistency;
 use hearth_client::tables::{TableList, TableSummary};
+use hearth_client::txn::{Op, Txn};
 use hearthdb_api::tables::{CATALOG_PREFIX, OWN_PREFIX, is_inside};
 use serde_json::json;
 
+use crate::data::dropped_table::DroppedTable;
 use crate::data::tables::require_table;
+use crate::support::bulk_write::send;
 use crate::support::confirm::confirm;
 use crate::support::failure::Failure;
 use crate::support::output::Output;
@@ -17,7 +21,7 @@ use crate::support::text::format_count;
 /// Removes a table of any size.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Removes the rows in pages, the indexes, and then the entry in the catalog. It is \
+    after_help = "Removes the rows in pages, the entry in the catalog, and then the indexes. It is \
         not atomic; if it is interrupted, repeat it. It refuses a table that the application on a member \
         declares. To keep a copy, run `hearth table export` first.\n\n\
         With -o json: {\"prefix\",\"rows\",\"indexes\"}."
@@ -57,11 +61,11 @@ impl DropTable {
         }
         // The removal of an index would rewrite each row that still exists.
         let rows = delete_in_pages(client, prefix, output).await?.keys;
+        // A table is listed for as long as it has an index, so the command can still be repeated.
+        send(client, &entry_deletion(table)).await?;
         for index in &table.indexes {
             client.drop_index(&index.name).await?;
         }
-        // The entry goes last, so that the command can be repeated.
-        client.kv_delete(&format!("{CATALOG_PREFIX}{prefix}"), &DeleteOptions::default()).await?;
         output.json_or_line(
             &json!({"prefix": prefix, "rows": rows, "indexes": indexes}),
             &format!("dropped {name}, with {}", describe(rows)),
@@ -102,4 +106,16 @@ impl DropTable {
             _ => Ok(()),
         }
     }
+}
+
+/// Returns the transaction that deletes the table's entry, and records its indexes in the history.
+fn entry_deletion(table: &TableSummary) -> Txn {
+    let key = format!("{CATALOG_PREFIX}{}", table.prefix);
+    let ready = table.indexes.iter().filter(|index| index.state == IndexState::Ready);
+    let dropped_indexes = Vec::from_iter(ready.map(|index| index.name.clone()));
+    let record = (!dropped_indexes.is_empty()).then(|| {
+        let json = json!(DroppedTable { dropped_indexes }).to_string();
+        Op::put(key.clone(), json.into(), None, None, None)
+    });
+    Txn::unconditional(Vec::from_iter(record.into_iter().chain([Op::Delete { key }])))
 }

@@ -490,3 +490,45 @@ async fn import_replaces_another_value_only_on_request_and_lists_into_a_pipe_are
     import(" --overwrite").expect_code(0);
     admin.assert_value("k/1", "old").await;
 }
+
+#[tokio::test]
+async fn undoing_a_drop_brings_the_indexes_back_before_the_rows() {
+    let (cluster, admin) = start_single_node(&[]).await;
+    let entry = r#"hearth/tables/t/={"key":["string"],"columns":["n"]}"#;
+    let drop_table = async || {
+        hearth(&cluster, "table drop t --yes --force").expect_code(0);
+        assert_eq!(contents(&admin).await, "");
+        let has_none = async || admin.get_json("v1/indexes").await.unwrap()["items"] == json!([]);
+        wait_until("the index is gone", has_none).await;
+    };
+    create_unique_index(&admin).await;
+    // The table is first known only by its index, and then declared.
+    for changes in [r#"t/a={"n":1}"#, entry] {
+        let to = write(&admin, changes).await;
+        let before = contents(&admin).await;
+        drop_table().await;
+        let arguments = format!("t/ hearth/tables/t/ --to {to}");
+        let plan = hearth(&cluster, &format!("kv revert {arguments} --dry-run")).expect_code(0);
+        assert_contains(&plan, ["the index t/:unique:n of a dropped table"]);
+        assert_eq!(admin.get_json("v1/indexes").await.unwrap()["items"], json!([]));
+
+        let token = json!({"name": format!("writer{to}"), "role": "write"});
+        let token = admin.send_ok("POST v1/tokens", token).await["token"].take();
+        let mut command = hearth_command(&cluster, &format!("kv revert {arguments} --yes"));
+        Printed::new(command.env("HEARTH_TOKEN", token.as_str().unwrap()).output())
+            .expect_error(["forbidden"]);
+        assert_eq!(contents(&admin).await, "");
+
+        revert(&cluster, &arguments, 0);
+        assert_eq!(contents(&admin).await, before);
+        let duplicate = admin.send("PUT /v1/kv/t/b", &[], r#"{"n":1}"#).await;
+        assert!(duplicate.has_code("duplicate"), "{duplicate}");
+    }
+
+    // An index that was dropped on purpose stays dropped.
+    let to = admin.revision().await.unwrap();
+    hearth(&cluster, "index drop t/:unique:n --yes").expect_code(0);
+    drop_table().await;
+    revert(&cluster, &format!("t/ hearth/tables/t/ --to {to}"), 0);
+    admin.assert_put("t/b", r#"{"n":1}"#).await;
+}

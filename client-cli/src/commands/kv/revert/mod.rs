@@ -8,11 +8,13 @@
 //! 3. `write` applies it, on the condition that no other client has written the keys since. The file
 //!    records the progress, so that the revert can be resumed and undone.
 //!
-//! The `jobs` that those transactions have enqueued are cancelled before the first write.
+//! The `jobs` that those transactions have enqueued are cancelled before the first write, and the
+//! `indexes` of a table that they have dropped are created.
 //!
 //! Known limitation: an absent key has no revision. If another client creates and deletes it again
 //! after the last check of the history, the key is still restored.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -33,6 +35,7 @@ use crate::support::text::format_count;
 
 mod file;
 mod history;
+mod indexes;
 mod job_history;
 mod job_report;
 mod job_writes;
@@ -58,7 +61,8 @@ const IDLE_MAX: Duration = Duration::from_hours(1);
         Each transaction is undone whole or kept whole. It is kept if a later write to one of its keys \
         is kept, if it also changed keys that are not selected, or if an index refuses an old value. \
         The exit code is then 1. The history does not show what a later transaction only read. Session \
-        keys, web sessions, schedules and Once records are never reverted.\n\n\
+        keys, web sessions, schedules and Once records are never reverted. A dropped table gets its \
+        indexes back if its key under hearth/tables/ is selected.\n\n\
         The jobs that the transactions enqueued are cancelled first, and those that they replaced or \
         cancelled are restored. If a job has already started, it is named, and the exit code is 1.\n\n\
         With -o json: {\"file\",\"transactions\":{\"undone\",\"kept\":[REVISION],\"split\":[REVISION]},\
@@ -135,6 +139,10 @@ impl Revert {
         write::exclude_later_writes(&mut plan, client, output).await?;
         job_history::follow(&mut plan, client).await?;
         let tables = &super::changes::read_tables(client, output).await;
+        let dropped_indexes = indexes::find_dropped(&mut plan)?;
+        for name in &dropped_indexes {
+            output.note(&format!("the index {name} of a dropped table will be created again"));
+        }
         if self.dry_run {
             return report::dry_run(&plan, tables, output);
         }
@@ -160,7 +168,7 @@ impl Revert {
         if has_work {
             let file = quote_path(&plan.file.path);
             output.note(&format!("both versions are saved in {file}"));
-            apply(&mut plan, client, output).await.inspect_err(|_| {
+            apply(&mut plan, &dropped_indexes, client, output).await.inspect_err(|_| {
                 let command = next_command("hearth kv revert", &[], &format!("--resume {file}"));
                 output.note(&format!("the revert is incomplete. To finish it: {command}"));
             })?;
@@ -288,7 +296,13 @@ impl Revert {
 }
 
 /// Writes a saved plan. No job may run on rows that it was not meant for, so those come in between.
-async fn apply(plan: &mut Plan, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
+async fn apply(
+    plan: &mut Plan,
+    dropped_indexes: &BTreeSet<String>,
+    client: &Client,
+    output: &mut Output<'_>,
+) -> Result<(), Failure> {
+    indexes::create(dropped_indexes, client).await?;
     with_spinner("cancelling jobs", job_writes::cancel(plan, client)).await?;
     write::apply(plan, client, output).await?;
     with_spinner("restoring jobs", job_writes::restore(plan, client)).await
