@@ -45,8 +45,13 @@ pub struct RangeHistory {
     pub clock_skew_ms: Option<u64>,
     /// Number of keys in the range.
     pub keys: u64,
-    /// Whether these keys would stay readable in the history if they were deleted now. This is an
-    /// estimate: later writes also count towards the limits of the history.
+    /// Number of those keys that are not UTF-8 and have no session. Only the etcd API could write
+    /// them back.
+    #[serde(default)]
+    pub binary_keys: u64,
+    /// Whether these keys could be restored from the history if they were deleted now. This is an
+    /// estimate: later writes also count towards the limits of the history. False if there are
+    /// `binary_keys`.
     pub is_delete_undoable: bool,
 }
 

@@ -34,7 +34,9 @@ async function findUndoWarning(prefix) {
   return getJson('/v1/history', { prefix }).then(
     history =>
       !history.is_delete_undoable &&
-      'This cannot be undone: the history cannot hold these values. Take a backup first.',
+      (history.binary_keys > 0
+        ? 'This cannot be undone: some of these keys are not UTF-8. Take a backup first.'
+        : 'This cannot be undone: the history cannot hold these values. Take a backup first.'),
     error => `This may be impossible to undo. Cannot check the history: ${error.message}`,
   );
 }

@@ -41,7 +41,7 @@ pub struct Delete {
     /// Delete the prefix in pages, which is not atomic, but has no limit of 100,000 keys
     #[arg(long, conflicts_with_all = ["key", "idempotency_key"])]
     pub paged: bool,
-    /// Delete the prefix even if the history cannot keep its keys for `hearth kv revert`
+    /// Delete the prefix even if `hearth kv revert` could not restore its keys
     #[arg(long, conflicts_with = "key")]
     pub no_undo: bool,
     /// Delete only if the key has this revision; `*` matches any existing key
@@ -149,7 +149,7 @@ impl Delete {
     }
 }
 
-/// Fails if the history could not keep the keys. Warns and returns `false` if the node cannot tell.
+/// Fails if a revert could not restore the keys. Warns and returns `false` if the node cannot tell.
 async fn require_undoable(
     prefix: &str,
     client: &Client,
@@ -158,6 +158,11 @@ async fn require_undoable(
     let keys = ListOptions { prefix: prefix.to_owned(), ..ListOptions::default() };
     match with_spinner("checking the history", client.kv_range_history(&keys)).await {
         Ok(history) if history.is_delete_undoable || history.keys == 0 => Ok(true),
+        Ok(history) if history.binary_keys > 0 => Err(Failure::Usage(format!(
+            "nothing was deleted: {prefix:?} has keys that are not UTF-8 ({}), so `hearth kv revert` \
+             could not undo the delete. Save a copy with `hearth backup save`, then pass --no-undo",
+            history.binary_keys
+        ))),
         Ok(history) => Err(Failure::Usage(format!(
             "nothing was deleted: the history cannot keep the {} under {prefix:?}, so the delete \
              could not be undone. Save a copy with `hearth kv export`, then pass --no-undo",

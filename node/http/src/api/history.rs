@@ -90,7 +90,7 @@ fn to_item(
 
 /// Get the extent of the history
 ///
-/// Returns how far back the history reaches, and whether the selected keys would stay readable in it
+/// Returns how far back the history reaches, and whether the selected keys could be restored from it
 /// if they were deleted now.
 #[cfg_attr(test, utoipa::path(
     get, path = "/v1/history", tag = "keys", operation_id = "kv_range_history",
@@ -110,6 +110,7 @@ pub(crate) async fn of_range(caller: Caller, uri: Uri) -> Result<Response, Probl
     let HistoryStatus { oldest_revision, oldest_time, retention_ms, .. } = status(store, &view);
     let skews = members.iter().filter_map(|member| member.clock_skew_ms);
     let keys = view.count_client_keys(&range);
+    let binary_keys = store.count_binary_keys(view.clone(), range.clone()).await?;
     let body = RangeHistory {
         revision: view.revision(),
         oldest_revision,
@@ -118,7 +119,9 @@ pub(crate) async fn of_range(caller: Caller, uri: Uri) -> Result<Response, Probl
         time: store.history_clock(&view).map(|clock| format_time(clock.now())),
         clock_skew_ms: skews.map(i64::unsigned_abs).max(),
         keys,
-        is_delete_undoable: keys == 0 || store.is_delete_undoable(view, range, &members).await?,
+        binary_keys,
+        is_delete_undoable: keys == 0
+            || binary_keys == 0 && store.is_delete_undoable(view, range, &members).await?,
     };
     Ok((headers, Json(body)).into_response())
 }

@@ -157,6 +157,25 @@ async fn http_api_identifies_binary_keys_exactly() {
     let delete = delete_range(keys[1], "");
     clients[0].delete_range(delete).await.unwrap();
     assert_eq!(exact_key(&next_event(&mut events).await.data), keys[1]);
+
+    // A revert could not write such keys back.
+    for flags in ["", " --paged"] {
+        hearth(&cluster, &format!("kv delete --prefix p/ --yes{flags}")).expect_error([
+            "nothing was deleted",
+            "not UTF-8 (4)",
+            "--no-undo",
+        ]);
+    }
+    let deleted = hearth(&cluster, "kv delete --prefix p/é --yes").expect_code(0);
+    assert!(deleted.contains("deleted 1 key") && deleted.contains("to undo"), "{deleted}");
+    let deleted = hearth(&cluster, "kv delete --prefix p/ --yes --no-undo").expect_code(0);
+    assert!(deleted.contains("deleted 5 keys") && !deleted.contains("to undo"), "{deleted}");
+
+    // It leaves the keys of a lease alone anyway.
+    let grant = LeaseGrantRequest { ttl: 3600, id: 0 };
+    let lease = clients[0].lease_grant(grant).await.unwrap().id;
+    clients[0].put(PutRequest { lease, ..put(b"p/\xff", b"") }).await.unwrap();
+    hearth(&cluster, "kv delete --prefix p/ --yes").expect_code(0);
 }
 
 #[tokio::test]
@@ -171,10 +190,16 @@ async fn paged_delete_pages_binary_keys() {
     }
     let revision = http.revision().await.unwrap();
 
-    let delete = hearth(&cluster, "kv delete --prefix p/ --paged --yes");
+    let delete = hearth(&cluster, "kv delete --prefix p/ --paged --yes --no-undo");
     let left = http.get_json("v1/kv?count=true").await.unwrap();
     assert!(left["count"] == 1 && left["items"][0]["key"] == "q", "{}", delete.stderr);
     assert!(http.revision().await.unwrap() >= revision + 3);
+
+    for chunk in Vec::from_iter(0..1250).chunks(125) {
+        let puts = chunk.iter().map(|i| TxnRequestOp::Put(put(format!("p/{i}").as_bytes(), b"")));
+        clients[0].txn(txn(puts)).await.unwrap();
+    }
+    let delete = hearth(&cluster, "kv delete --prefix p/ --paged --yes");
     assert!(delete.stderr.contains("any other writes under the prefix"), "{}", delete.stderr);
 
     // The Base64 of "\0hearth/".

@@ -122,6 +122,18 @@ impl RaftStore {
         self.scan(false, move || key_history(&view, &key, before, limit)).await
     }
 
+    /// Counts the keys in `range` that are not UTF-8, and belong to no session.
+    ///
+    /// # Errors
+    /// [`ReadError::History`] if the scan cannot run.
+    pub async fn count_binary_keys(&self, view: View, range: KeyRange) -> Result<u64, ReadError> {
+        let count = move || {
+            let binary = view.client_keys(&range).filter(|it| str::from_utf8(it.key()).is_err());
+            Ok(binary.filter(|record| record.session().is_none()).count() as u64)
+        };
+        self.scan(false, count).await
+    }
+
     /// Estimates whether the keys in `range` would stay readable if they were deleted from `view`.
     /// Assumes that the other `members` have this node's settings.
     ///
