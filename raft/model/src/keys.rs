@@ -16,6 +16,8 @@ pub const BUILDS_KEY: &str = "hearth/releases/builds";
 pub const QUEUE_PREFIX: &str = "hearth/queues/";
 /// While this key exists, all queues are paused.
 pub const QUEUES_PAUSED_KEY: &str = "hearth/queues/paused";
+/// The value that a restore gives [`QUEUES_PAUSED_KEY`], in JSON. No singleton starts while it has that.
+pub const PAUSED_BY_RESTORE: &str = r#""restore""#;
 /// Prefix of the locks of the workers of queues.
 pub const WORKER_PREFIX: &str = "hearth/workers/";
 /// Prefix of the cursors of schedules.

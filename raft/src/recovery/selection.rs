@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use hearthdb_model::keys::{
-    DELETED_WEB_SESSION_PREFIX, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX, WEB_SESSION_PREFIX,
+    DELETED_WEB_SESSION_PREFIX, PAUSED_BY_RESTORE, QUEUES_PAUSED_KEY, SCHEDULE_PREFIX,
+    WEB_SESSION_PREFIX,
 };
 use hearthdb_state::command::key::Key;
 use hearthdb_state::command::once_key::is_once_key;
@@ -142,7 +143,7 @@ pub(super) fn apply(
         state.discard_key(&key);
     }
     drop_cached_responses(state, &sessions);
-    if policy.pauses_queues && state.get(QUEUES_PAUSED_KEY).is_none() {
+    if policy.pauses_queues {
         pause_queues(state, importer)?;
     }
     counts.are_queues_paused = state.get(QUEUES_PAUSED_KEY).is_some();
@@ -238,13 +239,15 @@ fn drop_cached_responses(state: &mut State, sessions: &BTreeMap<u64, u64>) {
     }
 }
 
-/// Adds the key that `hearth queue pause --all` writes. It also stops the jobs of schedules.
+/// Sets the key of `hearth queue pause --all`, which also stops the jobs of schedules, to the value that
+/// holds back the singletons too.
 fn pause_queues(state: &mut State, importer: &mut ValueImporter) -> io::Result<()> {
     let key = Key::from(QUEUES_PAUSED_KEY);
+    state.discard_key(&key);
     let revision = state.revision().max(1);
     let metadata = Metadata::new("application/json".into(), revision, revision, 1, None);
     let bytes_max = inline_bytes_max(state.keys.len());
-    let record = Record::import(&key, metadata, b"null", bytes_max, importer)?;
+    let record = Record::import(&key, metadata, PAUSED_BY_RESTORE.as_bytes(), bytes_max, importer)?;
     state.track_record(&record);
     state.keys.insert(&record);
     Ok(())

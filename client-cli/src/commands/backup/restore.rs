@@ -31,8 +31,8 @@ pub struct Restore {
     /// Keep web sessions. Those logged out after the backup was taken become valid again
     #[arg(long)]
     pub keep_web_sessions: bool,
-    /// Pause all queues and schedules until `hearth queue resume --all`, so that no job that has
-    /// completed since the backup runs again unasked [default: true]
+    /// Pause all queues, schedules and singletons until `hearth queue resume --all`, so that no job
+    /// that has completed since the backup runs again unasked [default: true]
     #[arg(
         long,
         value_name = "true|false",

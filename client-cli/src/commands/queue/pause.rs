@@ -15,7 +15,8 @@ use crate::support::output::Output;
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Running jobs finish, and new ones can be enqueued. --all is a switch of its \
-        own, so a queue that was paused by name stays paused after `resume --all`.\n\
+        own, so a queue that was paused by name stays paused after `resume --all`. After a restore, \
+        `resume --all` also starts the singletons.\n\
         With -o json: {\"paused\"}."
 )]
 #[command(group(clap::ArgGroup::new("which").required(true).args(["queue", "all"])))]
@@ -36,7 +37,10 @@ impl Queues {
     ) -> Result<(), Failure> {
         let cluster = client.cluster().await?;
         self.queue.iter().try_for_each(|queue| super::ensure_exists(&cluster, queue))?;
-        client.store().put(self.key(), &()).await?;
+        // The value that a restore has written also holds back the singletons, and must stay.
+        if !self.all || !has_key(client, QUEUES_PAUSED_KEY).await? {
+            client.store().put(self.key(), &()).await?;
+        }
         output.json_or_line(&json!({"paused": true}), &format!("paused {}", self.subject()))
     }
 

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use anyhow::{anyhow, ensure};
 use futures_util::future::BoxFuture;
-use hearthdb_model::keys::QUEUE_PREFIX;
+use hearthdb_model::keys::{PAUSED_BY_RESTORE, QUEUE_PREFIX, QUEUES_PAUSED_KEY};
 use hearthdb_model::limits::NAME_BYTES_MAX;
 use hearthdb_model::terminal::shell_quote;
-use hearthdb_store::Store;
+use hearthdb_store::{Code, Key, Store};
+use serde_json::value::RawValue;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::jobs::members::can_lose_this_node;
@@ -52,6 +53,7 @@ impl Singleton {
     /// Competes for the lock and runs the job, until the node stops.
     pub(super) async fn run(self, host: JobHost) {
         let job = &self.lock;
+        host.stop.cancel(self.wait_after_restore(&host)).await;
         let mut error_delay = ERROR_DELAY_MIN;
         while let Some(mut tenure) = Tenure::acquire(&host, job).await {
             self.count_interruption(&host, &mut tenure);
@@ -85,6 +87,36 @@ impl Singleton {
                 }
             };
             host.stop.cancel(sleep(pause)).await;
+        }
+    }
+
+    /// Waits until an operator has resumed a restored cluster, which may be a copy of one that still runs.
+    async fn wait_after_restore(&self, host: &JobHost) {
+        let job = &self.lock;
+        let mut has_logged = false;
+        loop {
+            match is_paused_by_restore(host).await {
+                Ok(false) => return,
+                Ok(true) if has_logged => {}
+                Ok(true) => {
+                    tracing::warn!(
+                        job,
+                        "the cluster was restored, so the singleton waits for `hearth queue resume --all`"
+                    );
+                    has_logged = true;
+                }
+                // A missing leader is logged elsewhere.
+                Err(_) if host.raft.leader_id().is_none() => {}
+                Err(error) => {
+                    if host.node.hosted.jobs.log_throttle.should_log(job) {
+                        tracing::warn!(
+                            job,
+                            "cannot tell if the job is paused; retrying: {error:#}"
+                        );
+                    }
+                }
+            }
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -147,6 +179,16 @@ impl Singleton {
                 return;
             }
         }
+    }
+}
+
+async fn is_paused_by_restore(host: &JobHost) -> anyhow::Result<bool> {
+    host.raft.wait_for_leader().await?;
+    match host.store(None).get(Key::<Box<RawValue>>::new(QUEUES_PAUSED_KEY)).await {
+        Ok(entry) => Ok(entry.is_some_and(|entry| entry.value.get() == PAUSED_BY_RESTORE)),
+        // Any value pauses the queues.
+        Err(error) if error.code() == Code::UnexpectedValue => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

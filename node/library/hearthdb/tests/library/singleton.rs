@@ -7,6 +7,9 @@ use std::time::Duration;
 
 use hearth::testing::Cluster;
 use hearth::{App, Code, Error, Key, Result, Store, Table};
+use hearthdb_model::keys::QUEUES_PAUSED_KEY;
+use hearthdb_testkit::address::free_address;
+use hearthdb_testkit::http::Client;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -135,4 +138,41 @@ async fn starts_again_after_an_error_or_a_panic() {
     let cluster = start(1, app, &[]).await;
     wait_until("the job has run", async || cluster.store(0).get(COUNT).await.unwrap().is_some())
         .await;
+}
+
+#[tokio::test]
+async fn waits_after_a_restore_until_the_queues_are_resumed() {
+    let directory = tempfile::tempdir().unwrap();
+    let backup = directory.path().join("backup");
+    let (app, mut instances) = reporting_app();
+    let start = async |name: &str, flags: &[&str]| {
+        let http = free_address().unwrap();
+        let config = config(flags.iter().copied().chain(["--no-auth", "--request-timeout=50s"]))
+            .set("data_dir", directory.path().join(name).display())
+            .set("peer_listen", free_address().unwrap())
+            .set("http_listen", http);
+        let node = app().start(config).await.unwrap();
+        within_timeout(node.ready()).await.unwrap();
+        (node, Client::new(http).patient())
+    };
+    let (original, api) = start("original", &["--no-jobs"]).await;
+    original.store().put(Key::<()>::new(QUEUES_PAUSED_KEY), &()).await.unwrap();
+    std::fs::write(&backup, api.get("v1/backup").await.unwrap().body).unwrap();
+    original.shutdown().await.unwrap();
+
+    // An operator's pause does not concern singletons.
+    let (original, _) = start("original", &[]).await;
+    let _instance = within_timeout(instances.recv()).await.unwrap();
+    original.shutdown().await.unwrap();
+
+    let source = format!("--bootstrap-backup={}", backup.display());
+    let (unpaused, _) = start("unpaused", &[&source, "--bootstrap-pause-queues=false"]).await;
+    let _instance = within_timeout(instances.recv()).await.unwrap();
+    unpaused.shutdown().await.unwrap();
+
+    let (copy, _) = start("copy", &[&source]).await;
+    assert!(timeout(Duration::from_secs(2), instances.recv()).await.is_err());
+    copy.store().delete(Key::<()>::new(QUEUES_PAUSED_KEY)).await.unwrap();
+    let _instance = within_timeout(instances.recv()).await.unwrap();
+    copy.shutdown().await.unwrap();
 }

@@ -96,8 +96,8 @@ pub(super) fn format_next_steps(
     let (condition, last_step) = if counts.are_queues_paused {
         (
             ", unless this is a copy beside it",
-            "  4. To let an application run its jobs, run `hearth queue resume --all`. Those that have\n     \
-             completed in the old cluster meanwhile run again, so do not do that on a copy.\n",
+            "  4. To let an application run its jobs and singletons, run `hearth queue resume --all`. Jobs that\n     \
+             have completed in the old cluster meanwhile run again, so do not do that on a copy.\n",
         )
     } else {
         ("", "")

@@ -47,8 +47,8 @@ pub struct RestoreOptions {
     /// Keep web sessions. Those logged out after the backup was taken become valid again
     #[arg(long)]
     keep_web_sessions: bool,
-    /// Pause all queues and schedules until `hearth queue resume --all`, so that no job that has
-    /// completed since the backup runs again unasked [default: true]
+    /// Pause all queues, schedules and singletons until `hearth queue resume --all`, so that no job
+    /// that has completed since the backup runs again unasked [default: true]
     #[arg(
         long,
         value_name = "true|false",
@@ -128,7 +128,9 @@ pub(crate) async fn restore_at_startup(
     let (cluster, summary) = restored.context("bootstrap_backup")?;
     tracing::info!("{}", summary.replace('\n', " "));
     if cluster.counts.are_queues_paused {
-        tracing::warn!("all queues and schedules are paused until `hearth queue resume --all`");
+        tracing::warn!(
+            "all queues, schedules and singletons are paused until `hearth queue resume --all`"
+        );
     }
     if cluster.is_clock_behind {
         tracing::warn!("{CLOCK_WARNING}");
