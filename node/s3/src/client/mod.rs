@@ -120,7 +120,8 @@ impl Location {
     /// An `AWS_*` variable is invalid, or the system has no CA certificates.
     pub fn new(url: &Url) -> Result<Self, Error> {
         let invalid = |reason| Error { action: "configure access to", url: url.clone(), reason };
-        Self::with_settings(url, variables::read(std::env::vars_os()).map_err(invalid)?)
+        let settings = variables::read(std::env::vars_os(), &url.bucket).map_err(invalid)?;
+        Self::with_settings(url, settings)
     }
 
     fn with_settings(url: &Url, mut settings: AmazonS3Builder) -> Result<Self, Error> {

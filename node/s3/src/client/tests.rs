@@ -183,3 +183,42 @@ async fn errors_blame_the_credentials_only_if_they_are_the_cause() {
     let without_key = Location::with_settings(&"s3://bucket/key".parse().unwrap(), without_key);
     assert_remedy(without_key.unwrap().list().await.unwrap_err(), SECRET);
 }
+
+#[tokio::test]
+async fn ca_bundle_decides_which_server_is_trusted() {
+    let [own, other] =
+        [(); 2].map(|()| rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap());
+    let key = rustls::pki_types::PrivatePkcs8KeyDer::from(own.signing_key.serialize_der());
+    #[allow(deprecated, reason = "ring is missing only ML-KEM")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let config = rustls::ServerConfig::builder_with_provider(provider);
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config =
+        Arc::new(config.with_single_cert(vec![own.cert.der().clone()], key.into()).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("https://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            let connection = rustls::ServerConnection::new(Arc::clone(&config)).unwrap();
+            let mut stream = rustls::StreamOwned::new(connection, stream.unwrap());
+            let mut lines = BufReader::new(&mut stream).lines().map_while(Result::ok);
+            if lines.any(|line| line.is_empty()) {
+                let request = Request { is_head: true, range: None };
+                stream.write_all(&response(request, Ranges::Standard, "", 0)).unwrap();
+            }
+        }
+    });
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for (bundle, is_trusted) in
+        [(other.cert.pem() + &own.cert.pem(), true), (other.cert.pem(), false)]
+    {
+        std::fs::write(&file, bundle).unwrap();
+        let variables =
+            [("AWS_CA_BUNDLE", file.path().into()), ("AWS_ENDPOINT_URL", (&endpoint).into())];
+        let settings =
+            variables::read(variables.map(|(name, value)| (name.into(), value)), "bucket");
+        let exists = connect(settings.unwrap()).exists().await.map_err(|error| error.to_string());
+        assert_eq!(exists.is_ok(), is_trusted, "{exists:?}");
+        assert!(exists.unwrap_or_else(|error| error.contains("certificate")));
+    }
+}
