@@ -152,6 +152,26 @@ def only_queries(shell):
     ensure_equal("a deep query", [["300"]], answer(shell, "SELECT " + " + ".join(["id"] * 300) + " FROM odd"))
 
 
+def large_results(shell: Any) -> None:
+    """a result streams in its order, in bounded memory, and a lack of memory is named"""
+    statement = "SELECT range, repeat('x', 1000 + range % 2) FROM range(100000000000000)"
+    with subprocess.Popen(["hearth", "sql", "--csv", statement], env=shell.environment, stdout=subprocess.PIPE) as process:
+        try:
+            lines = zip(range(-1, 450_000), process.stdout)
+            ensure_equal("the rows", 450_000, sum(line.startswith(b"%d," % number) for number, line in lines))
+            processes, peaks_kib = [process.pid], []
+            for pid in processes:
+                for children in pathlib.Path(f"/proc/{pid}/task").glob("*/children"):
+                    processes += children.read_text().split()
+                peaks_kib.append(int(pathlib.Path(f"/proc/{pid}/status").read_text().split("VmHWM:")[1].split()[0]))
+            ensure(len(peaks_kib) > 2 and max(peaks_kib) < 400_000, f"the peaks in KiB: {peaks_kib}")
+        finally:
+            process.kill()
+    descending = answer(shell, "FROM range(150000) ORDER BY range DESC")
+    ensure(descending == [[str(number)] for number in reversed(range(150_000))], "the order is lost")
+    refuses(shell, "duckdb ran out of memory", "SELECT list(repeat('x', 1000 + range % 2)) FROM range(2000000)")
+
+
 def leaves_nothing(shell):
     """a killed query leaves no file and no process, and without DuckDB only statements fail"""
     temporary = shell.directory / "temporary"
@@ -187,4 +207,4 @@ def leaves_nothing(shell):
     ensure_equal("the files", [], list(temporary.iterdir()))
 
 
-TESTS = exact_values, refused_columns, unnamed_columns, only_queries, leaves_nothing
+TESTS = exact_values, refused_columns, unnamed_columns, only_queries, large_results, leaves_nothing

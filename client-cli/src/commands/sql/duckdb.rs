@@ -1,24 +1,25 @@
 //! Runs the installed program `duckdb`, in a private directory.
 //!
-//! It reads statements from a pipe, and answers with JSON lines. Users' text reaches it only through
+//! It reads statements from a pipe, and answers with CSV. Users' text reaches it only through
 //! [`literal`] and [`identifier`], so its shell never sees a line that a user wrote. It can open no
 //! file outside its directory, and loads no extension.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::Path;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 
 use hearthdb_model::terminal::escape_line;
 use rustix::process::{Pid, Signal, getpriority_process, kill_process_group, setpriority_pgrp};
 use serde::Deserialize;
 use tempfile::TempDir;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 
 use crate::data::rows::file_failure;
+use crate::import::csv::Dialect;
 use crate::support::failure::Failure;
 
 const INSTALL: &str = "hearth sql needs DuckDB 2.0 or later, as the program duckdb on PATH. Install it \
@@ -37,8 +38,13 @@ const SETTINGS: &str = "\
     SET autoinstall_known_extensions = false;
     SET autoload_known_extensions = false;
     SET allowed_directories = ['.'];
+    SET allowed_paths = ['/dev/stdout'];
     SET enable_external_access = false;
     SET lock_configuration = true;";
+/// The line that follows the output of each input.
+const END: &str = r#"{"end":true}"#;
+const OUT_OF_MEMORY_REMEDY: &str = "Select fewer or shorter values, free space in TMPDIR, or use --save \
+    and run the query in duckdb itself";
 const ERROR_FILE: &str = "stderr";
 /// Waits until this process ends in any way, and then ends DuckDB and removes the directory.
 const JANITOR: &str = r#"trap '' HUP INT TERM; read -r _; kill -TERM 0; command -p rm -rf -- "$1""#;
@@ -57,18 +63,10 @@ pub(super) struct Duckdb {
 struct Process {
     child: Child,
     stdin: ChildStdin,
-    stdout: Lines<BufReader<ChildStdout>>,
+    stdout: BufReader<ChildStdout>,
     /// Number of the views that it has.
     views: usize,
     group: Pid,
-}
-
-/// A line of DuckDB's output.
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Reply {
-    Row(Vec<Option<String>>),
-    End(#[allow(dead_code, reason = "a line needs a value")] bool),
 }
 
 /// Returns an expression for `text`, which has no character of it.
@@ -120,9 +118,16 @@ impl Duckdb {
         from: &str,
         visit: impl FnMut(Vec<Option<String>>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let texts = expressions.iter().map(|it| format!("CAST({} AS VARCHAR)", it.as_ref()));
+        let texts = expressions.iter().enumerate();
+        let texts = texts.map(|(at, it)| format!("CAST({} AS VARCHAR) AS c{at}", it.as_ref()));
         let texts = Vec::from_iter(texts).join(", ");
-        self.run(&format!("SELECT [{texts}] AS \"row\" FROM {from};"), visit).await
+        // The shell keeps all rows that it has printed, beyond the memory limit. `COPY` streams them,
+        // but its threads buffer their parts without bound. Numbering the rows makes it use only one.
+        let statement = format!(
+            "COPY (SELECT row_number() OVER (), {texts} FROM {from}) TO '/dev/stdout'
+            (FORMAT csv, HEADER false, FORCE_QUOTE *, USE_TMP_FILE false);"
+        );
+        self.run(&statement, visit).await
     }
 
     /// Runs statements that have no result.
@@ -158,26 +163,20 @@ impl Duckdb {
             Err(error) if error.kind() == ErrorKind::BrokenPipe => {}
             result => result.map_err(pipe_failure)?,
         }
-        while let Some(line) = process.stdout.next_line().await.map_err(pipe_failure)? {
-            // A result without rows is an empty line.
-            if line.is_empty() {
-                continue;
-            }
-            match serde_json::from_str(&line).map_err(pipe_failure)? {
-                Reply::Row(texts) => visit(texts)?,
-                Reply::End(_) => {
+        while let Some(record) = read_record(&mut process.stdout).await.map_err(pipe_failure)? {
+            match record.as_str() {
+                END => {
                     self.process = Some(process);
                     return Ok(());
                 }
+                // A `SELECT` without rows prints an empty line.
+                "" => {}
+                row => visit(split_row(row)?)?,
             }
         }
         let status = process.child.wait().await.map_err(pipe_failure)?;
         let stderr = fs::read(self.directory().join(ERROR_FILE)).map_err(file_failure)?;
-        let stderr = String::from_utf8_lossy(&stderr);
-        let message = stderr.lines().find_map(error_message);
-        Err(Failure::Failed(
-            message.unwrap_or_else(|| format!("duckdb ended with {status}. {}", stderr.trim())),
-        ))
+        Err(Failure::Failed(describe_exit(status, &String::from_utf8_lossy(&stderr))))
     }
 
     fn start(&self) -> Result<Process, Failure> {
@@ -199,7 +198,7 @@ impl Duckdb {
         let (Some(stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) else {
             return Err(pipe_failure(io::Error::from(ErrorKind::NotConnected)));
         };
-        Ok(Process { child, stdin, stdout: BufReader::new(stdout).lines(), views: 0, group })
+        Ok(Process { child, stdin, stdout: BufReader::new(stdout), views: 0, group })
     }
 }
 
@@ -230,6 +229,41 @@ fn preamble() -> String {
     )
 }
 
+/// Returns the next record without its line end, or `None` if the output ends first.
+async fn read_record(stdout: &mut BufReader<ChildStdout>) -> io::Result<Option<String>> {
+    let mut record = Vec::new();
+    let mut is_quoted = false;
+    loop {
+        let start = record.len();
+        stdout.read_until(b'\n', &mut record).await?;
+        let Some(line) = record[start..].strip_suffix(b"\n") else { return Ok(None) };
+        is_quoted ^= line.iter().filter(|byte| **byte == b'"').count() % 2 == 1;
+        if !is_quoted {
+            record.pop();
+            return String::from_utf8(record).map(Some).map_err(io::Error::other);
+        }
+    }
+}
+
+/// Returns the cells that follow the row's number. Only a null has no quotes.
+fn split_row(record: &str) -> Result<Vec<Option<String>>, Failure> {
+    let cells = Dialect { separator: ',', is_padded: false }.split(record).map_err(pipe_failure)?;
+    Ok(cells.into_iter().skip(1).map(|it| it.is_quoted.then(|| it.text.into_owned())).collect())
+}
+
+/// Returns the reason why the program has ended.
+fn describe_exit(status: ExitStatus, stderr: &str) -> String {
+    // A wrapper, such as that of pipx, turns a signal into an exit code.
+    let signal = status.signal().or(status.code().map(|code| code - 128));
+    match stderr.lines().find_map(error_message) {
+        Some(message) => message,
+        None if signal == Some(Signal::KILL.as_raw()) => format!(
+            "duckdb was killed, as by a kernel that is out of memory. {OUT_OF_MEMORY_REMEDY}"
+        ),
+        None => format!("duckdb ended with {status}. {}", stderr.trim()),
+    }
+}
+
 fn pipe_failure(error: impl std::fmt::Display) -> Failure {
     Failure::Failed(format!("cannot communicate with duckdb: {error}. {INSTALL}"))
 }
@@ -246,9 +280,7 @@ fn error_message(line: &str) -> Option<String> {
     let lines = exception_message.lines().take_while(|it| !it.is_empty() && !it.starts_with('\t'));
     let message = Vec::from_iter(lines).join(" ");
     Some(match exception_type.as_str() {
-        "Out of Memory" => format!(
-            "{message}. Free space in TMPDIR, or use --save, and run the query in duckdb itself"
-        ),
+        "Out of Memory" => format!("duckdb ran out of memory: {message}. {OUT_OF_MEMORY_REMEDY}"),
         _ => message,
     })
 }
