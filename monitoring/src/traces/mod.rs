@@ -28,7 +28,7 @@ use http::HeaderMap;
 use tracing::Span;
 
 pub use crate::traces::filter::SpanFilter;
-pub use crate::traces::options::{TraceOptions, parse_collector_url};
+pub use crate::traces::options::{TraceOptions, parse_collector_url, parse_exact_collector_url};
 
 /// The target of Hearth's spans in a trace. Create one only if [`is_sampled`], or for a [`Tracer`].
 pub const TARGET: &str = "hearth::trace";

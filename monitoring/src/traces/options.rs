@@ -27,6 +27,19 @@ pub struct TraceOptions {
 /// # Errors
 /// Returns a short description of the problem.
 pub fn parse_collector_url(text: &str) -> Result<String, String> {
+    complete_url(text, DEFAULT_PORT, DEFAULT_PATH)
+}
+
+/// Like [`parse_collector_url`], but with the defaults of any URL, as the `OTEL_*` variables have:
+/// <https://opentelemetry.io/docs/specs/otel/protocol/exporter/#endpoint-urls-for-otlphttp>.
+///
+/// # Errors
+/// Returns a short description of the problem.
+pub fn parse_exact_collector_url(text: &str) -> Result<String, String> {
+    complete_url(text, 80, "/")
+}
+
+fn complete_url(text: &str, default_port: u16, default_path: &str) -> Result<String, String> {
     let uri: Uri = text
         .parse()
         .map_err(|error| format!("{error}. Use a URL such as http://127.0.0.1:{DEFAULT_PORT}"))?;
@@ -37,10 +50,16 @@ pub fn parse_collector_url(text: &str) -> Result<String, String> {
         );
     }
     let authority = uri.authority().filter(|authority| !authority.as_str().contains('@'));
-    let host = authority.map(|authority| authority.host()).filter(|host| !host.is_empty());
-    let Some(host) = host else {
+    let Some(authority) = authority.filter(|authority| !authority.host().is_empty()) else {
         return Err("must have a host and must not include user information".to_owned());
     };
-    let path = if uri.path() == "/" { DEFAULT_PATH } else { uri.path() };
-    Ok(format!("http://{host}:{}{path}", uri.port_u16().unwrap_or(DEFAULT_PORT)))
+    let host = authority.host();
+    // `Uri` takes an invalid port for none.
+    let port = match authority.as_str().trim_prefix(host).trim_prefix(':') {
+        "" => default_port,
+        port => port.parse().map_err(|_| format!("has the port {port}; the maximum is 65535"))?,
+    };
+    let path = if uri.path() == "/" { default_path } else { uri.path() };
+    let query = uri.query().map_or_default(|query| format!("?{query}"));
+    Ok(format!("http://{host}:{port}{path}{query}"))
 }

@@ -97,6 +97,7 @@ fn collector_url_gets_default_port_and_path() {
     for (text, expected) in [
         ("http://otel", "http://otel:4318/v1/traces"),
         ("http://127.0.0.1:5000/", "http://127.0.0.1:5000/v1/traces"),
+        ("http://[::1]/x?tenant=a", "http://[::1]:4318/x?tenant=a"),
         ("http://[::1]:1/otlp/traces", "http://[::1]:1/otlp/traces"),
     ] {
         assert_eq!(parse_collector_url(text).unwrap(), expected);
@@ -106,6 +107,7 @@ fn collector_url_gets_default_port_and_path() {
         ("otel:4318", "must begin with http://"),
         ("127.0.0.1", "must begin with http://"),
         ("http://name@otel", "must not include user"),
+        ("http://otel:65536", "the maximum is 65535"),
         ("http://a b", "Use a URL such as"),
     ] {
         let error = parse_collector_url(text).unwrap_err();

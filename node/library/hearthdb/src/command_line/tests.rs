@@ -557,6 +557,11 @@ fn otel_variables_are_defaults_of_the_trace_settings() {
     for (variables, expected, is_warning) in [
         ("", DEFAULT, false),
         ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=http://t:1/x", Some(("http://t:1/x", 1.0)), false),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT=http://c", Some(("http://c:80/v1/traces", 1.0)), false),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT=http://c/a/", Some(("http://c:80/a/v1/traces", 1.0)), false),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT=http://c:65536", None, true),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=http://t", Some(("http://t:80/", 1.0)), false),
+        ("HEARTH_TRACE_ENDPOINT=http://h", Some(("http://h:4318/v1/traces", 1.0)), false),
         ("HEARTH_TRACE_ENDPOINT=http://h:1/x", Some(("http://h:1/x", 1.0)), false),
         ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=https://t", None, true),
         ("OTEL_EXPORTER_OTLP_PROTOCOL=grpc", None, true),
@@ -570,7 +575,9 @@ fn otel_variables_are_defaults_of_the_trace_settings() {
         ("OTEL_TRACES_SAMPLER=traceidratio OTEL_TRACES_SAMPLER_ARG=50", DEFAULT, true),
     ] {
         let mut all = Vec::from_iter(variables.split(' ').filter_map(|it| it.split_once('=')));
-        all.push(("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318/"));
+        if !variables.contains("OTEL_EXPORTER_OTLP_ENDPOINT") {
+            all.push(("OTEL_EXPORTER_OTLP_ENDPOINT", "http://c:4318/"));
+        }
         let options = node_options(&all, &[]);
         let traces = options.traces.as_ref().map(|it| (it.endpoint.as_str(), it.sample_percent));
         let has_warning = options.warnings.iter().any(|it| it.contains("OTEL_"));

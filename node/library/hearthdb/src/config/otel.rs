@@ -1,7 +1,7 @@
 //! The standard `OTEL_*` variables, as defaults of the `trace` settings:
 //! <https://opentelemetry.io/docs/specs/otel/configuration/sdk-environment-variables/>.
 
-use hearthdb_monitoring::traces::parse_collector_url;
+use hearthdb_monitoring::traces::parse_exact_collector_url;
 
 use crate::config::settings::Settings;
 
@@ -38,7 +38,7 @@ pub(crate) fn apply(
         if variable("OTEL_TRACES_EXPORTER").is_some_and(|it| !it.to_lowercase().contains("otlp")) {
             return Err(ignored("OTEL_TRACES_EXPORTER does not include otlp".to_owned()));
         }
-        settings.trace_endpoint = Some(parse_collector_url(&url).map_err(ignored)?);
+        settings.trace_endpoint = Some(parse_exact_collector_url(&url).map_err(ignored)?);
     }
     let Some(sampler) = variable("OTEL_TRACES_SAMPLER").filter(|_| !is_explicit("trace_percent"))
     else {
