@@ -172,6 +172,7 @@ def check_administration(api):
     api.token_list()
     api.token_revoke("ci")
     ensure(api.backup().payload.read().startswith(b"hearth"), "the backup has no header")
+    api.backup_confirm()
     ensure_equal("the logs", "n0", json.loads(api.logs(node="n0").splitlines()[0])["node"])
     api.cluster_clock()
     for name in "cluster_status", "diagnose", "livez", "readyz", "metrics", "docs", "console":

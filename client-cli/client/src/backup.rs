@@ -8,11 +8,13 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearthdb_api::headers::HEARTH_CONFIRM;
 pub use hearthdb_model::backup::BackupHeader as Header;
 use hearthdb_model::backup::{
     CHECKSUM_LINE_BYTES, CHECKSUM_PREFIX, FORMAT_LATEST, MAGIC, NEWER_BACKUP_ADVICE, checksum_line,
 };
 use hearthdb_model::level::LEVEL_LATEST;
+use hyper::Method;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -143,7 +145,10 @@ impl BackupVerifier {
 }
 
 /// A backup download in progress.
-pub struct BackupDownload(ProbedBody);
+pub struct BackupDownload {
+    body: ProbedBody,
+    needs_confirmation: bool,
+}
 
 impl fmt::Debug for BackupDownload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -159,7 +164,13 @@ impl BackupDownload {
     /// Returns a description of the failure if the connection breaks or times out, or if the node
     /// is silent. The next download then starts at another endpoint.
     pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, String> {
-        self.0.next_chunk(IDLE_TIMEOUT).await
+        self.body.next_chunk(IDLE_TIMEOUT).await
+    }
+
+    /// Returns whether the backup counts only after [`Client::confirm_backup`].
+    #[doc(hidden)]
+    pub fn needs_confirmation(&self) -> bool {
+        self.needs_confirmation
     }
 }
 
@@ -170,7 +181,7 @@ impl Client {
     /// # Errors
     /// No endpoint provides a backup.
     pub async fn backup(&self, consistency: Consistency) -> Result<BackupDownload, Error> {
-        self.download_backup(consistency.add_to_query(Query::new("/v1/backup"))).await
+        self.download_backup(backup_call(consistency, false)).await
     }
 
     /// Like [`Client::backup`], but leaves out the keys whose values no member can read. See
@@ -182,12 +193,29 @@ impl Client {
         &self,
         consistency: Consistency,
     ) -> Result<BackupDownload, Error> {
-        let query = Query::new("/v1/backup").with("omit_damaged", "true");
-        self.download_backup(consistency.add_to_query(query)).await
+        self.download_backup(backup_call(consistency, true)).await
     }
 
-    async fn download_backup(&self, query: Query) -> Result<BackupDownload, Error> {
-        let call = Call::get(RequestKind::Read, query.finish());
+    /// Starts a download that counts as a backup only after [`Client::confirm_backup`]. A node of
+    /// release 0.8.0 counts it anyway.
+    #[doc(hidden)]
+    pub async fn backup_unconfirmed(
+        &self,
+        consistency: Consistency,
+        omits_damaged: bool,
+    ) -> Result<BackupDownload, Error> {
+        let call = backup_call(consistency, omits_damaged);
+        self.download_backup(call.header(HEARTH_CONFIRM, "true")?).await
+    }
+
+    /// Tells the cluster that a backup is stored. The node that has sent it is tried first.
+    #[doc(hidden)]
+    pub async fn confirm_backup(&self) -> Result<(), Error> {
+        let call = Call::write(Method::POST, "/v1/backup/confirm", None);
+        self.call(Call { kind: RequestKind::IdempotentWrite, ..call }).await.map(drop)
+    }
+
+    async fn download_backup(&self, call: Call) -> Result<BackupDownload, Error> {
         let deadline = Instant::now() + self.options().request_timeout;
         let mut attempts = FailedAttempts::default();
         let pools = self.endpoint_set().rotation();
@@ -195,16 +223,22 @@ impl Client {
             let attempt_deadline =
                 call.kind.deadline_for_attempt(Instant::now(), deadline, pools.len() - attempted);
             match self.open_stream(pool, &call, attempt_deadline).await {
-                Ok((_, mut body)) => {
+                Ok((headers, mut body)) => {
                     self.endpoint_set().prefer(&pool.endpoint);
                     body.missed_probes_max = MISSED_PROBES_MAX;
-                    return Ok(BackupDownload(body));
+                    let needs_confirmation = headers.contains_key(HEARTH_CONFIRM);
+                    return Ok(BackupDownload { body, needs_confirmation });
                 }
                 Err(failure) => failure.record(&mut attempts, &pool.endpoint, &call)?,
             }
         }
         Err(attempts.into_error(None))
     }
+}
+
+fn backup_call(consistency: Consistency, omits_damaged: bool) -> Call {
+    let query = Query::new("/v1/backup").with_flag("omit_damaged", omits_damaged);
+    Call::get(RequestKind::Read, consistency.add_to_query(query).finish())
 }
 
 #[cfg(test)]

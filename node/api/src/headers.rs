@@ -26,6 +26,9 @@ pub const HEARTH_IDEMPOTENT_REPLAY: HeaderName =
 pub const HEARTH_BUSY: HeaderName = HeaderName::from_static("hearth-busy");
 /// Marks a list of keys as a part of whole-table work, so that the cluster stays idle.
 pub const HEARTH_BACKGROUND: HeaderName = HeaderName::from_static("hearth-background");
+/// On a request for a backup: the client will confirm that it has stored it. The response repeats the
+/// header, unless the node counts the download itself.
+pub const HEARTH_CONFIRM: HeaderName = HeaderName::from_static("hearth-confirm");
 /// Number of writes to a key since it was created, starting at 1.
 pub const HEARTH_VERSION: HeaderName = HeaderName::from_static("hearth-version");
 /// On 410 `compacted`: the oldest revision that can be read, or after which a watch can resume.

@@ -91,6 +91,7 @@ pub fn all() -> Vec<Endpoint> {
         GET "/v1/logs" => logs::logs, Operator(Administer);
         GET "/v1/diagnose" => diagnose::diagnose, Operator(Administer);
         GET "/v1/backup" => backup::backup, Operator(Administer);
+        POST "/v1/backup/confirm" => backup::confirm, Operator(Administer);
         POST "/v1/cluster/verify" => cluster::verify::verify, Operator(Administer);
         GET "/livez" => health::live, Only(Public);
         GET "/readyz" => health::ready, Only(Public);

@@ -84,6 +84,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("POST /v1/cluster/upgrade", "", ADMIN, 409),
     ("POST /v1/cluster/verify", "", ADMIN, 200),
     ("GET /v1/backup", "", ADMIN, 200),
+    ("POST /v1/backup/confirm", "", ADMIN, 204),
     ("GET /v1/logs", "", ADMIN, 200),
     ("GET /v1/diagnose", "", ADMIN, 200),
     ("POST /v1/tokens", "{}", ADMIN, 400),

@@ -1,7 +1,8 @@
 //! `hearth backup save`
 
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use hearth_client::backup::{BackupVerifier, Header, InvalidBackup};
@@ -30,6 +31,8 @@ const INTERRUPTED: &str = "the backup download was interrupted";
 #[command(
     after_help = "S3 is configured by AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION and \
         AWS_ENDPOINT_URL.\n\
+        The cluster counts the backup once the file is synced, the object is complete, or a pipe has \
+        taken all of it.\n\
         With --consistency local, the node backs up its local state, even if there is no leader. \
         After a restart without a leader, that needs a credential from security.tokens.\n\
         With -o json: the same output as `hearth backup inspect`."
@@ -48,6 +51,28 @@ pub struct Save {
     read_args: ConsistencyArgs,
 }
 
+/// A backup that has been received and verified.
+struct Received {
+    header: Header,
+    bytes: u64,
+    /// Whether the cluster counts it only once it is confirmed.
+    needs_confirmation: bool,
+}
+
+impl Received {
+    /// Tells the cluster that the backup is stored. A failure of this does not make it less safe.
+    async fn confirm(&self, client: &Client, output: &mut Output<'_>) {
+        if self.needs_confirmation
+            && let Err(error) = client.confirm_backup().await
+        {
+            output.note(&format!(
+                "the backup is complete, but its confirmation failed, so the cluster may report \
+                 that it has no recent backup: {error}"
+            ));
+        }
+    }
+}
+
 impl Save {
     /// Saves the backup and prints its summary.
     pub async fn run(self, client: &Client, output: &mut Output<'_>) -> Result<(), Failure> {
@@ -55,13 +80,19 @@ impl Save {
             // The consumer can detect an incomplete backup by its missing trailer and by the exit
             // code.
             let write = async |chunk: &[u8]| require_stdout_write(output.bytes(chunk));
-            for line in omitted_lines(&self.stream_backup(client, write).await?) {
+            let received = self.stream_backup(client, write).await?;
+            for line in omitted_lines(&received.header) {
                 output.note(&line);
             }
-            return require_stdout_write(output.flush());
+            require_stdout_write(output.flush().and_then(|()| Ok(sync_stdout()?)))?;
+            // A terminal has received escapes instead of the bytes.
+            if !output.is_terminal() {
+                received.confirm(client, output).await;
+            }
+            return Ok(());
         }
         let mut endpoints_left = client.endpoints().len();
-        let (header, bytes) = loop {
+        let received = loop {
             endpoints_left -= 1;
             let saved = match s3_object(&self.file)? {
                 Some(object) => self.upload(client, &object).await,
@@ -76,28 +107,26 @@ impl Save {
                 saved => break saved?,
             }
         };
+        received.confirm(client, output).await;
         if output.format == Format::Table {
-            output.line(&format!("wrote {}, {}", self.file.display(), format_size(bytes)))?;
+            let size = format_size(received.bytes);
+            output.line(&format!("wrote {}, {size}", self.file.display()))?;
         }
-        print_header(&header, output)
+        print_header(&received.header, output)
     }
 
-    /// Returns the header and size of the backup. The object appears only if the backup is
-    /// complete.
-    async fn upload(&self, client: &Client, object: &Location) -> Result<(Header, u64), Failure> {
+    /// The object appears only if the backup is complete.
+    async fn upload(&self, client: &Client, object: &Location) -> Result<Received, Failure> {
         let unknown = |error| {
             Failure::Failed(format!("{error}. To write it even if it exists, pass --force"))
         };
         if !self.force && object.exists().await.map_err(unknown)? {
             return Err(Failure::Failed(format!("{object} exists: pass --force to replace it")));
         }
-        let (mut upload, mut bytes) = (object.start_upload().await?, 0);
-        let write = async |chunk: &[u8]| {
-            bytes += chunk.len() as u64;
-            Ok(upload.write(chunk).await?)
-        };
+        let mut upload = object.start_upload().await?;
+        let write = async |chunk: &[u8]| Ok(upload.write(chunk).await?);
         let uploaded = match self.stream_backup(client, write).await {
-            Ok(header) => upload.finish().await.map(|()| (header, bytes)).map_err(Failure::from),
+            Ok(received) => upload.finish().await.map(|()| received).map_err(Failure::from),
             Err(failure) => Err(failure),
         };
         match uploaded {
@@ -108,7 +137,7 @@ impl Save {
         }
     }
 
-    async fn write_file(&self, client: &Client) -> Result<(Header, u64), Failure> {
+    async fn write_file(&self, client: &Client) -> Result<Received, Failure> {
         if !self.force && self.file.exists() {
             let file = self.file.display();
             return Err(Failure::Failed(format!("{file} exists: pass --force to replace it")));
@@ -125,25 +154,20 @@ impl Save {
             dirty_bytes += chunk.len();
             temporary.with_context(file.write_all(chunk))
         };
-        let header = self.stream_backup(client, write).await?;
+        let received = self.stream_backup(client, write).await?;
         temporary.with_context(file.sync_all())?;
-        let bytes = temporary.with_context(file.metadata())?.len();
         temporary.persist(&self.file)?;
-        Ok((header, bytes))
+        Ok(received)
     }
 
-    /// Streams a backup to `write`. Returns its header once the complete backup has been verified.
+    /// Streams a backup to `write`. Returns once the complete backup has been verified.
     async fn stream_backup(
         &self,
         client: &Client,
         mut write: impl AsyncFnMut(&[u8]) -> Result<(), Failure>,
-    ) -> Result<Header, Failure> {
+    ) -> Result<Received, Failure> {
         let consistency = self.read_args.consistency();
-        let mut download = if self.omit_damaged {
-            client.backup_omitting_damaged(consistency).await?
-        } else {
-            client.backup(consistency).await?
-        };
+        let mut download = client.backup_unconfirmed(consistency, self.omit_damaged).await?;
         let mut verifier = BackupVerifier::default();
         let style = "{bar:30} {bytes} of about {total_bytes}, {bytes_per_sec}, {eta} left";
         let progress = custom_bar(None, style);
@@ -170,7 +194,8 @@ impl Save {
             );
         }
         progress.finish_and_clear();
-        match (verifier.header(), verifier.finish()) {
+        let bytes = verifier.bytes_processed();
+        let header = match (verifier.header(), verifier.finish()) {
             // The checksum matches. A backup job must outlive an upgrade of the cluster.
             (
                 Some(header),
@@ -178,12 +203,19 @@ impl Save {
                     InvalidBackup::UnsupportedLevel { .. }
                     | InvalidBackup::UnsupportedFormat { .. },
                 ),
-            ) => Ok(header),
+            ) => header,
             (_, verified) => {
-                verified.map_err(|error| Failure::Failed(format!("the received data {error}")))
+                verified.map_err(|error| Failure::Failed(format!("the received data {error}")))?
             }
-        }
+        };
+        Ok(Received { header, bytes, needs_confirmation: download.needs_confirmation() })
     }
+}
+
+/// Makes stdout durable, if it is a file. Some file systems report a lack of space only then.
+fn sync_stdout() -> io::Result<()> {
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
+    if stdout.metadata()?.is_file() { stdout.sync_all() } else { Ok(()) }
 }
 
 /// Treats a closed stdout as a failure. Other output may be truncated harmlessly, but a truncated
@@ -206,7 +238,7 @@ impl PartialFile {
         self.with_context(private_files::create_file(&self.0))
     }
 
-    fn with_context<T>(&self, result: std::io::Result<T>) -> Result<T, Failure> {
+    fn with_context<T>(&self, result: io::Result<T>) -> Result<T, Failure> {
         result.map_err(|error| Failure::file("write", &self.0, error))
     }
 

@@ -4,7 +4,9 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::Path;
 
-use hearth_client::mock_server::{MockServer, Reply, StreamEnd, response, sample_backup};
+use hearth_client::mock_server::{
+    MockServer, Reply, StreamEnd, rejection, response, sample_backup,
+};
 use hearthdb_model::backup::FORMAT_LATEST;
 
 use crate::commands;
@@ -71,6 +73,25 @@ async fn save_overwrites_only_with_force_and_complete_backup() {
     );
     save(&good, &file, " --force").await.result.unwrap();
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn save_confirms_only_if_the_node_asks_and_survives_a_refusal() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = format!("backup save {} --force", dir.path().join("b").display());
+    let older = response(200, sample_backup(1));
+    let newer = older.clone().with_header("hearth-confirm: true");
+    for (replies, has_warning) in [
+        (vec![older], false),
+        (vec![newer.clone(), response(204, "")], false),
+        (vec![newer, rejection(403, "forbidden")], true),
+    ] {
+        let expected = &["GET /v1/backup", "POST /v1/backup/confirm"][..replies.len()];
+        let saved = run(&line, replies).await;
+        saved.result.unwrap();
+        assert_eq!(saved.server.request_lines(), expected);
+        assert_eq!(saved.stderr.contains("confirmation failed"), has_warning, "{}", saved.stderr);
+    }
 }
 
 #[tokio::test]

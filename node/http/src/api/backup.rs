@@ -4,14 +4,15 @@ use std::future::ready;
 use std::sync::Arc;
 
 use axum::body::Body;
-use axum::http::Uri;
 use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
+use hearthdb_api::headers::HEARTH_CONFIRM;
 #[cfg(test)]
 use hearthdb_api::schema::Binary;
 use hearthdb_server::chunk_writer::ChunkWriter;
-use hearthdb_server::connections::parameters::Parameters;
+use hearthdb_server::connections::parameters::{Parameters, reject_query};
 use hearthdb_server::request::admission::Work;
 use hearthdb_server::request::caller::{Caller, Consistency};
 use hearthdb_server::request::problem::Problem;
@@ -23,6 +24,7 @@ use crate::extract::consistency::read_view;
 use crate::openapi::errors;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
+errors!(ConfirmErrors: InvalidParameter, NoLeader);
 
 /// Back up the store
 ///
@@ -35,18 +37,27 @@ errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
         ReadQuery,
         ("omit_damaged" = Option<bool>, Query, description = "Leave out the keys whose values no \
             member can read, instead of aborting. The backup's second line lists them"),
+        ("Hearth-Confirm" = Option<bool>, Header, description = "Count this backup only after \
+            `POST /v1/backup/confirm`, instead of once it is sent"),
     ),
     responses(
         (status = 200, description = "The backup file. `head -2` shows a summary of its contents",
-            body = inline(Binary), content_type = "application/octet-stream"),
+            body = inline(Binary), content_type = "application/octet-stream",
+            headers(("hearth-confirm" = String, description = "Present if the backup counts only \
+                after its confirmation"))),
         BackupErrors,
     ),
 ))]
-pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
+pub async fn backup(
+    caller: Caller,
+    uri: Uri,
+    request_headers: HeaderMap,
+) -> Result<Response, Problem> {
     let [consistency, max_staleness] = Consistency::PARAMETERS;
     let parameters = Parameters::parse(&uri, &[consistency, max_staleness, "omit_damaged"])?;
     let consistency = Consistency::from_parameters(&parameters)?;
     let omits_damaged = parameters.flag("omit_damaged")?;
+    let awaits_confirmation = request_headers.get(HEARTH_CONFIRM).is_some_and(|it| it == "true");
     let store = caller.store().await?;
     let permit = caller.admit(Work::Backup).await?;
     let (view, headers) = read_view(&caller, consistency, None).await?;
@@ -58,7 +69,9 @@ pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     let failure = stream::once(async move {
         let _permit = permit;
         let Err(error) = write_task.await else {
-            announce_download(node.store.get()?).await;
+            if !awaits_confirmation {
+                announce_download(node.store.get()?).await;
+            }
             return None;
         };
         tracing::error!(%error, "failed to write a backup");
@@ -66,5 +79,20 @@ pub async fn backup(caller: Caller, uri: Uri) -> Result<Response, Problem> {
     });
     let chunks = stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(Ok);
     let body = Body::from_stream(chunks.chain(failure.filter_map(ready)));
-    Ok((headers, [(CONTENT_TYPE, "application/octet-stream")], body).into_response())
+    let confirmation = awaits_confirmation.then_some([(HEARTH_CONFIRM, "true")]);
+    Ok((headers, confirmation, [(CONTENT_TYPE, "application/octet-stream")], body).into_response())
+}
+
+/// Confirm a backup
+///
+/// Records that a backup, which was requested with `Hearth-Confirm: true`, is now stored safely. It
+/// then counts as the cluster's most recent one. Any node accepts this, even without a leader.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/v1/backup/confirm", tag = "cluster", operation_id = "backup_confirm",
+    responses((status = 204, description = "The backup is recorded"), ConfirmErrors),
+))]
+pub async fn confirm(caller: Caller, uri: Uri) -> Result<StatusCode, Problem> {
+    reject_query(&uri)?;
+    announce_download(caller.store().await?).await;
+    Ok(StatusCode::NO_CONTENT)
 }

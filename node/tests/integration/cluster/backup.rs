@@ -216,6 +216,42 @@ async fn wait_for_backup_status(cluster: &Cluster, field: &str, expected: Value)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn download_counts_once_it_is_stored_unless_the_client_cannot_confirm() {
+    let cluster = start_cluster(Options::new(1).flags(["--backup-age-max=1h"])).await;
+    let client = cluster.node(0).client.patient();
+    let last_time =
+        async || client.get_json("v1/cluster").await.unwrap()["backup"]["last_time"].take();
+    let save_to = |stdout: std::process::Stdio| {
+        hearth_command(&cluster, "backup save -").stdout(stdout).output().unwrap().status.success()
+    };
+    let (reader, closed_pipe) = std::io::pipe().unwrap();
+    drop(reader);
+    assert!(!save_to(closed_pipe.into()));
+    // Only the rename fails.
+    std::fs::create_dir(cluster.directory().join("taken")).unwrap();
+    hearth(&cluster, "backup save taken --force").expect_error(["cannot write"]);
+    assert_eq!(last_time().await, Value::Null);
+    assert_eq!(client.metric("hearth_backup_overdue").await.unwrap(), 1);
+
+    let file = || std::fs::File::create(cluster.directory().join("redirected")).unwrap();
+    let mut previous = Value::Null;
+    for way in ["file", "redirection", "pipe", "HTTP"] {
+        // The time has whole seconds.
+        wait_until(way, async || {
+            match way {
+                "file" => _ = hearth(&cluster, "backup save b --force").expect_code(0),
+                "redirection" => assert!(save_to(file().into())),
+                "pipe" => assert!(save_to(std::process::Stdio::piped())),
+                _ => assert_eq!(client.get("v1/backup").await.unwrap().status, 200),
+            }
+            last_time().await != previous
+        })
+        .await;
+        previous = last_time().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_node_reports_downloaded_and_scheduled_backups() {
     let mut cluster = start_cluster(Options::new(3)).await;
     assert_contains(&hearth(&cluster, "status").expect_code(0), ["NO RECENT BACKUP", "history: "]);
