@@ -1,4 +1,4 @@
-//! Rate limiting for log messages about persistent conditions.
+//! Rate limiting for log messages about persistent conditions, and about frequent events.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -33,9 +33,54 @@ impl LogThrottle {
     }
 }
 
+/// Allows a number of lines in each period, and counts the others.
+#[derive(Debug)]
+pub struct LineLimiter {
+    lines_max: u32,
+    period: Duration,
+    window: Mutex<Window>,
+}
+
+#[derive(Debug, Default)]
+struct Window {
+    start: Option<std::time::Instant>,
+    logged: u32,
+    suppressed: u64,
+}
+
+impl LineLimiter {
+    /// Returns a limit of `lines_max` in each `period`.
+    pub fn new(lines_max: u32, period: Duration) -> Self {
+        Self { lines_max, period, window: Mutex::default() }
+    }
+
+    /// Returns `None` to suppress a line, or else the number of lines suppressed since the last one.
+    pub fn admit(&self, now: std::time::Instant) -> Option<u64> {
+        let mut window = self.window.lock();
+        if window.start.is_none_or(|start| now - start >= self.period) {
+            (window.start, window.logged) = (Some(now), 0);
+        }
+        if window.logged == self.lines_max {
+            window.suppressed += 1;
+            return None;
+        }
+        window.logged += 1;
+        Some(std::mem::take(&mut window.suppressed))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn suppressed_lines_are_counted_in_the_next_line() {
+        let (period, now) = (Duration::from_secs(1), std::time::Instant::now());
+        let limiter = LineLimiter::new(10, period);
+        assert_eq!((0..25).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 10]);
+        assert_eq!(limiter.admit(now + period), Some(15));
+        assert_eq!(limiter.admit(now + period), Some(0));
+    }
 
     #[test]
     fn logs_each_subject_once_per_interval_up_to_limit() {

@@ -1,9 +1,9 @@
 //! The count of denied requests, and the rate limit on their audit lines.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use hearthdb_monitoring::log_throttle::LineLimiter;
 use hearthdb_monitoring::metrics::counter_vec;
-use parking_lot::Mutex;
 use prometheus::{IntCounterVec, Registry};
 
 use crate::request::problem::Code;
@@ -11,11 +11,6 @@ use crate::request::problem::Code;
 /// The detail of the 401 for an anonymous client.
 pub const NO_CREDENTIALS: &str = "no credentials were provided. Send a token as \
     Authorization: Bearer hearth_…, or a user and password";
-
-/// Maximum number of denied requests logged per [`DENIALS_PERIOD`], so that unauthenticated clients
-/// cannot flood the log.
-const DENIALS_MAX: u32 = 10;
-const DENIALS_PERIOD: Duration = Duration::from_secs(1);
 
 /// Counts denied requests by reason.
 pub(crate) struct DenialCounter(IntCounterVec);
@@ -45,43 +40,8 @@ impl DenialCounter {
     }
 }
 
-/// Limits the rate of audit lines for denied requests.
-#[derive(Default)]
-pub(crate) struct DenialLimiter(Mutex<DenialWindow>);
-
-#[derive(Default)]
-struct DenialWindow {
-    start: Option<Instant>,
-    logged: u32,
-    suppressed: u64,
-}
-
-impl DenialLimiter {
-    /// Returns `None` to suppress a line, or else the number of lines suppressed since the last
-    /// one.
-    pub(super) fn admit(&self, now: Instant) -> Option<u64> {
-        let mut window = self.0.lock();
-        if window.start.is_none_or(|start| now - start >= DENIALS_PERIOD) {
-            (window.start, window.logged) = (Some(now), 0);
-        }
-        if window.logged == DENIALS_MAX {
-            window.suppressed += 1;
-            return None;
-        }
-        window.logged += 1;
-        Some(std::mem::take(&mut window.suppressed))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn suppressed_denials_are_counted_in_the_next_line() {
-        let (limiter, now) = (DenialLimiter::default(), Instant::now());
-        assert_eq!((0..25).filter_map(|_| limiter.admit(now)).collect::<Vec<_>>(), [0; 10]);
-        assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(15));
-        assert_eq!(limiter.admit(now + DENIALS_PERIOD), Some(0));
-    }
+/// Returns the limit on the audit lines of denied requests, so that unauthenticated clients cannot
+/// flood the log.
+pub(super) fn denial_limiter() -> LineLimiter {
+    LineLimiter::new(10, Duration::from_secs(1))
 }

@@ -13,6 +13,7 @@ use axum::http::HeaderValue;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
+use hearthdb_monitoring::log_throttle::LineLimiter;
 use hearthdb_monitoring::metrics::gauge_vec;
 use hearthdb_monitoring::registry;
 use hearthdb_monitoring::supervisor::Supervisor;
@@ -27,7 +28,7 @@ use crate::request::access::authorization::Authorization;
 use crate::request::activity::WriteActivity;
 use crate::request::admission::AdmissionGate;
 use crate::request::buffers::Buffers;
-use crate::request::denials::{DenialCounter, DenialLimiter};
+use crate::request::denials::{DenialCounter, denial_limiter};
 use crate::request::diagnostics::Diagnostics;
 use crate::request::failures::Failures;
 use crate::request::hosted::HostedApplication;
@@ -83,7 +84,7 @@ pub struct Hosting {
 /// The counters and the limits of the audit log.
 pub(crate) struct AuditState {
     pub(crate) log_readers: LogReaders,
-    pub(crate) denial_limiter: DenialLimiter,
+    pub(crate) denial_limiter: LineLimiter,
     pub(crate) denial_counter: DenialCounter,
 }
 
@@ -161,7 +162,7 @@ impl NodeState {
             failures: Failures::register(&registry)?,
             audit: AuditState {
                 log_readers: LogReaders::default(),
-                denial_limiter: DenialLimiter::default(),
+                denial_limiter: denial_limiter(),
                 denial_counter: DenialCounter::register(&registry)?,
             },
             token_expiry,
