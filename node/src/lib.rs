@@ -10,8 +10,12 @@ use hearthdb_workspace_hack as _;
 
 use std::fs::File;
 use std::io;
+use std::sync::{Arc, OnceLock};
 
 use hearth::{App, BoxError, Context, DevCluster};
+use hearthdb_compute::cpu::Cpu;
+use hearthdb_compute::local_program::LocalProgram;
+use hearthdb_compute::pool::ComputeMetrics;
 use hearthdb_compute::very_important_value::LOCK_VARIABLE;
 use hearthdb_http::endpoint::Endpoint;
 
@@ -19,16 +23,30 @@ pub use crate::settings::ComputeSettings;
 
 /// Returns the application.
 pub fn app() -> App {
+    let program = Arc::new(OnceLock::<LocalProgram>::new());
+    let started = Arc::clone(&program);
+    let end_runs = async move |_| {
+        if let Some(program) = started.get() {
+            program.shut_down().await;
+        }
+        Ok(())
+    };
     let app = App::new("hearthd", env!("CARGO_PKG_VERSION"))
         .openapi(include_str!("endpoints/openapi.json"))
-        .dev(prepare_dev);
+        .dev(prepare_dev)
+        .on_shutdown(end_runs);
     let app = hearth::unstable::without_generated_token(app);
-    hearth::unstable::with_endpoints(app, start_endpoints)
+    hearth::unstable::with_endpoints(app, move |settings: &ComputeSettings, context| {
+        start_endpoints(settings, context, &program)
+    })
 }
 
+/// Starts the workers of the compute endpoints, stores the local program in `slot`, and returns all
+/// routes.
 fn start_endpoints(
     settings: &ComputeSettings,
     context: Context,
+    slot: &OnceLock<LocalProgram>,
 ) -> Result<Vec<Endpoint>, BoxError> {
     if let Some(missing) = settings.lock_file().filter(|file| !file.exists()) {
         tracing::info!(
@@ -39,8 +57,12 @@ fn start_endpoints(
     allocator::register_metrics(context.registry())?;
     let node = context.clone();
     tokio::spawn(async move { node.ready().await.map(|()| allocator::purge_after_startup()) });
+    let metrics = ComputeMetrics::register(context.registry())?;
+    let program = LocalProgram::new(settings.local_program()?, context.registry(), &metrics)?;
+    let program = slot.get_or_init(|| program);
     let mut endpoints = endpoints::age::endpoints();
-    endpoints.extend(endpoints::compute::endpoints(settings, context)?);
+    endpoints.push(endpoints::cpu::endpoint(Cpu::new(&settings.cpu(), &metrics)?, context));
+    endpoints.extend(endpoints::local_program::endpoints(program, settings.post_bytes_max()));
     Ok(endpoints)
 }
 

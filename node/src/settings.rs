@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use hearth::settings::{Check, Settings, parse_bytes, parse_duration};
 use hearthdb_compute::cpu::CpuConfig;
-use hearthdb_compute::local_program::config::{DESCRIPTORS_PER_RUN, LocalProgramConfig};
+use hearthdb_compute::local_program::config::{
+    DESCRIPTORS_PER_INPUT, DESCRIPTORS_PER_RUN, LocalProgramConfig,
+};
 use hearthdb_compute::pool::PoolConfig;
 use hearthdb_compute::very_important_value;
 use hearthdb_compute::very_important_value::LOCK_VARIABLE;
-use tokio::sync::Semaphore;
 
 /// Default pool size for the bundled program. With a maximum result age of 10 s, this costs 1.6
 /// runs per second, or 0.2% of a core.
@@ -21,6 +22,17 @@ const BUNDLED_PROGRAM_POOL_SIZE: usize = 16;
 const POOL_CPU_PERCENT: u32 = 10;
 /// Maximum number of open file descriptors of each local program process (`RLIMIT_NOFILE`).
 const PROGRAM_FILES_MAX: u64 = 256;
+/// Default number of concurrent runs of the bundled program, which is tiny and may sleep.
+const BUNDLED_PROGRAM_RUNNING_MAX: usize = 256;
+/// The node's memory for each concurrent run of another program, by default. A full store leaves about
+/// a quarter of that, which an interpreter and a few libraries need.
+const MEMORY_BYTES_PER_RUN: u64 = 256 << 20;
+/// Maximum time that a request waits for a run. `cluster/haproxy.cfg` and the CLI's timeout allow for it.
+const QUEUE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// The inputs and outputs of all runs may take an eighth of the node's memory, up to this size.
+const BUFFER_BYTES_MAX: u64 = 1 << 30;
+/// Maximum of `compute.local_program.body_bytes_max`, which is the largest response that the CLI reads.
+const BODY_BYTES_MAX: usize = 64 << 20;
 
 #[derive(clap::Args)]
 #[doc(hidden)]
@@ -44,13 +56,21 @@ pub struct ComputeSettings {
     /// Working directory of the local program
     #[arg(long, default_value = "/", value_name = "DIR")]
     compute_local_program_working_dir: PathBuf,
-    /// Maximum run time of the local program, after which its process group is killed
+    /// Maximum run time of the local program, after which its process group gets SIGTERM, and
+    /// SIGKILL two seconds later
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = parse_duration)]
     compute_local_program_timeout: Duration,
-    /// Maximum number of local programs running at once. The default is lowered to fit the file
-    /// descriptor limit (ulimit -Hn)
-    #[arg(long, default_value_t = 256, value_name = "N")]
-    compute_local_program_running_max: usize,
+    /// Maximum number of local programs running at once. Raise it for a program that mostly sleeps
+    /// [default: one per core, but at most one per 256 MiB of memory; 256 for the bundled program]
+    #[arg(long, value_name = "N")]
+    compute_local_program_running_max: Option<usize>,
+    /// Serve POST /local_program, which passes the request's body to the program's standard input, and
+    /// responds with its standard output
+    #[arg(long)]
+    compute_local_program_post: bool,
+    /// Maximum size of the input of POST /local_program, and of its output. At most 64MiB
+    #[arg(long, default_value = "16MiB", value_name = "SIZE", value_parser = parse_body_size)]
+    compute_local_program_body_bytes_max: usize,
     /// Maximum number of queued /local_program requests. Further requests get 429
     #[arg(long, hide = true, default_value_t = 1024, value_name = "N")]
     compute_local_program_queue_max: usize,
@@ -108,30 +128,21 @@ impl Settings for ComputeSettings {
             let reason = format!("must be at least 10ms, got {timeout:?}");
             check.reject("compute_local_program_timeout", reason);
         }
-        let (running_max, queue_max) =
-            (&mut self.compute_local_program_running_max, self.compute_local_program_queue_max);
-        if *running_max == 0 {
+        let mut running_max = self.running_max();
+        if running_max == 0 {
             check.reject(RUNNING_MAX, "must be greater than zero");
         }
-        hearth::unstable::reserve_descriptors(check, RUNNING_MAX, running_max, DESCRIPTORS_PER_RUN);
-        if running_max.saturating_add(queue_max) > Semaphore::MAX_PERMITS {
-            let reason = format!(
-                "{queue_max} is too large: its sum with running_max must be at most {}",
-                Semaphore::MAX_PERMITS
-            );
-            check.reject("compute_local_program_queue_max", reason);
-        }
-        if self.compute_local_program_pool > Some(0) && *running_max < 4 {
-            let reason = format!("requires running_max to be at least 4, but it is {running_max}");
-            check.reject("compute_local_program_pool", reason);
-        }
+        let each = DESCRIPTORS_PER_RUN
+            + DESCRIPTORS_PER_INPUT * usize::from(self.compute_local_program_post);
+        hearth::unstable::reserve_descriptors(check, RUNNING_MAX, &mut running_max, each);
+        self.compute_local_program_running_max = Some(running_max);
     }
 }
 
 impl ComputeSettings {
     pub(crate) fn cpu(&self) -> CpuConfig {
         CpuConfig {
-            threads: std::thread::available_parallelism().map_or(1, usize::from),
+            threads: cores(),
             queue_max: 16_384,
             pool: PoolConfig {
                 size: self.compute_cpu_pool,
@@ -149,9 +160,11 @@ impl ComputeSettings {
                 |error| io::Error::other(format!("cannot locate the bundled program: {error}")),
             )?,
         };
-        // The default must not make another setting invalid.
-        let has_pool = self.compute_local_program_path.is_none()
-            && self.compute_local_program_running_max >= 4;
+        let running_max = self.running_max();
+        // With fewer runs, a precomputed one would delay requests.
+        let has_pool = self.compute_local_program_path.is_none() && running_max >= 4;
+        let body_bytes_max = self.compute_local_program_body_bytes_max;
+        let buffer_bytes = usize::try_from((memory_bytes() / 8).min(BUFFER_BYTES_MAX));
         let pool_default = if has_pool { BUNDLED_PROGRAM_POOL_SIZE } else { 0 };
         Ok(LocalProgramConfig {
             program,
@@ -159,9 +172,11 @@ impl ComputeSettings {
             env: self.compute_local_program_env.clone(),
             working_dir: self.compute_local_program_working_dir.clone(),
             timeout: self.compute_local_program_timeout,
-            running_max: self.compute_local_program_running_max,
+            running_max,
             queue_max: self.compute_local_program_queue_max,
-            output_bytes_max: 64 << 10,
+            queue_wait_max: QUEUE_WAIT_MAX,
+            body_bytes_max,
+            buffer_bytes_max: buffer_bytes.unwrap_or_default().max(2 * body_bytes_max),
             memory_bytes_max: self.compute_local_program_memory_bytes_max,
             files_max: PROGRAM_FILES_MAX,
             file_bytes_max: self.compute_local_program_file_bytes_max,
@@ -171,6 +186,19 @@ impl ComputeSettings {
                 cpu_percent: POOL_CPU_PERCENT,
             },
         })
+    }
+
+    /// Returns the limit on the bodies of POST, or `None` if it is turned off.
+    pub(crate) fn post_bytes_max(&self) -> Option<usize> {
+        self.compute_local_program_post.then_some(self.compute_local_program_body_bytes_max)
+    }
+
+    fn running_max(&self) -> usize {
+        match (self.compute_local_program_running_max, &self.compute_local_program_path) {
+            (Some(running_max), _) => running_max,
+            (None, Some(_)) => default_running_max(cores(), memory_bytes()),
+            (None, None) => BUNDLED_PROGRAM_RUNNING_MAX,
+        }
     }
 
     /// Returns the lock file of the bundled program, or `None` if another program is configured.
@@ -184,6 +212,26 @@ impl ComputeSettings {
         let is_bundled = self.compute_local_program_path.is_none();
         is_bundled.then(|| self.compute_local_program_working_dir.join(lock))
     }
+}
+
+/// Returns the number of runs that neither share a core nor crowd the memory. A program that meets its
+/// timeout alone then also does under overload.
+fn default_running_max(cores: usize, memory_bytes: u64) -> usize {
+    usize::try_from(memory_bytes / MEMORY_BYTES_PER_RUN).unwrap_or(cores).clamp(1, cores)
+}
+
+/// Returns the number of cores that this process may use, at least 1.
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+fn memory_bytes() -> u64 {
+    hearthdb_sys::memory_limit_bytes().unwrap_or(u64::MAX)
+}
+
+fn parse_body_size(text: &str) -> Result<usize, String> {
+    let size = usize::try_from(parse_bytes(text)?).ok().filter(|size| *size <= BODY_BYTES_MAX);
+    size.ok_or_else(|| "must be at most 64MiB. Pass larger data by its name instead".to_owned())
 }
 
 fn parse_variable(text: &str) -> Result<(String, String), String> {
@@ -205,6 +253,15 @@ mod tests {
     use clap::{Args, FromArgMatches};
 
     use super::*;
+
+    #[test]
+    fn default_number_of_runs_follows_cores_and_memory() {
+        for (cores, memory_mib, expected) in
+            [(1, 65_536, 1), (8, 4096, 8), (8, 512, 2), (8, 128, 1)]
+        {
+            assert_eq!(default_running_max(cores, memory_mib << 20), expected);
+        }
+    }
 
     #[test]
     fn resolves_lock_file_of_bundled_program() {

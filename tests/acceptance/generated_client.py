@@ -25,7 +25,7 @@ ALL_BYTES = bytes(range(256))
 # The token operations need authentication. Long timeouts outlast a stalled machine.
 FLAGS = ["--security-tokens", TOKENS, "--compute-local-program-path", "/bin/true",
          "--request-timeout=30s", "--raft-election-timeout-min=4s", "--raft-election-timeout-max=6s",
-         "--storage-stall-timeout=9s"]
+         "--storage-stall-timeout=9s", "--compute-local-program-post"]
 
 
 class Api:
@@ -146,6 +146,8 @@ def check_ages_and_compute(api):
     ensure(isinstance(api.cpu(), int), "/cpu did not return a number")
     ensure_equal("the number of sums", 2, len(api.cpu(count=2)))
     ensure_equal("the exit status", 0, api.local_program())
+    run = api.send("local_program_with_input", body=api.file(ALL_BYTES))
+    ensure_equal("the exit status with input", "0", run.headers["hearth-exit-status"])
 
 
 def check_sessions(api):

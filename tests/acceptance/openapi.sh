@@ -39,7 +39,7 @@ http=127.0.0.1:$(free_port)
 # Use /bin/true because the bundled local program takes up to three seconds.
 "$HEARTHD" --data-dir "$directory/data" --http-listen "$http" \
   --peer-listen "127.0.0.1:$(free_port)" \
-  --compute-local-program-path /bin/true >"$directory/log" 2>&1 &
+  --compute-local-program-post --compute-local-program-path /bin/true >"$directory/log" 2>&1 &
 pid=$!
 deadline=$((SECONDS + 30))
 until curl --silent --fail --output /dev/null "http://$http/readyz"; do

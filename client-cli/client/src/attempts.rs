@@ -1,7 +1,7 @@
 //! Tracks the failed attempts of a request, and determines the final error.
 
 use crate::endpoint::Endpoint;
-use crate::error::{EndpointFailure, Error, Outcome, Problem};
+use crate::error::{Code, EndpointFailure, Error, Outcome, Problem};
 use crate::idempotency::IdempotencyKey;
 
 /// The failed attempts of one request.
@@ -46,7 +46,8 @@ impl FailedAttempts {
     /// Records a rejection after which another endpoint may still succeed. For a write, the
     /// reported outcome may be unknown.
     pub(crate) fn record_rejection(&mut self, endpoint: &Endpoint, problem: Box<Problem>) {
-        self.is_retry_worthwhile |= problem.retry_after.is_some();
+        self.is_retry_worthwhile |=
+            problem.retry_after.is_some() || problem.has_code(Code::ProgramBusy);
         if problem.outcome == Outcome::Unknown {
             self.is_retry_worthwhile = true;
             self.record_unknown_outcome(endpoint, &format!("the node responded: {problem}"));

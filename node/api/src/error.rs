@@ -111,6 +111,8 @@ codes! {
         "Lock already held"
     PermitCountMismatch   "other_permits"           409 stop
         "Lock permit count mismatch"
+    ProgramBusy           "program_busy"            409 retry
+        "Local program busy"
     NoOpChange            "pointless_change"        409 stop
         "Membership change has no effect"
     UnsafeChange          "risky_change"            409 stop

@@ -39,6 +39,10 @@ pub const HEARTH_RISK: HeaderName = HeaderName::from_static("hearth-risk");
 pub const HEARTH_BUILD: HeaderName = HeaderName::from_static("hearth-build");
 /// On `/livez`: the absolute path of the admin token that the node has generated. Otherwise absent.
 pub const HEARTH_TOKEN_FILE: HeaderName = HeaderName::from_static("hearth-token-file");
+/// On `/local_program`: `false` if the request must be refused instead of queued.
+pub const HEARTH_QUEUE: HeaderName = HeaderName::from_static("hearth-queue");
+/// On `POST /local_program`: the program's exit status.
+pub const HEARTH_EXIT_STATUS: HeaderName = HeaderName::from_static("hearth-exit-status");
 /// Makes a write conditional on a lock, given as `name/token`.
 pub const IF_FENCE: HeaderName = HeaderName::from_static("if-fence");
 /// A client-chosen key under which a write is applied at most once.

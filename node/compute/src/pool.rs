@@ -38,7 +38,7 @@ pub struct ComputeResult<T> {
 }
 
 impl<T> ComputeResult<T> {
-    pub(super) fn live(value: T) -> Self {
+    pub fn live(value: T) -> Self {
         Self { value, source: ResultSource::Live }
     }
 }

@@ -23,7 +23,7 @@ use hearthdb_state::state::policy::Action;
 use prometheus::IntGauge;
 use tracing::Instrument;
 
-use crate::extract::{EarliestSendTime, Input, path};
+use crate::extract::{EarliestSendTime, Input, RequestOrigin, path};
 use crate::permissions::{KeySource, Permission};
 use crate::response::AuditObject;
 use crate::route::{Route, RouteTable};
@@ -138,7 +138,7 @@ pub(super) async fn handle_request(route_index: usize, mut request: Request) -> 
 
 /// Validates, authenticates and authorizes a request, and runs its handler.
 async fn authorize_and_handle(
-    connection: &Connection,
+    connection: &Arc<Connection>,
     record: &RequestRecord<'_>,
     route: &Route,
     mut request: Request,
@@ -193,6 +193,11 @@ async fn authorize_and_handle(
         AuditGuard(request.extensions_mut().get_or_insert_default::<AuditSlot>().clone(), record)
     });
     request.extensions_mut().insert(authorization.clone());
+    if permission.action() == Action::RunProgram {
+        let request_id = record.request_id.to_owned();
+        let connection = Arc::clone(connection);
+        request.extensions_mut().insert(RequestOrigin { request_id, connection });
+    }
     let scheduler = &connection.server.scheduler;
     if scheduler.has_busy_keys() {
         request.extensions_mut().insert(Arc::clone(scheduler));

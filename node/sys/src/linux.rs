@@ -116,6 +116,29 @@ pub fn limit_after_spawn(child: Pid, limits: &[(Resource, u64)]) -> io::Result<(
     Ok(())
 }
 
+/// Makes the processes of `group` the first that the kernel kills when memory runs out. Their later
+/// children inherit that. Reads the list of all processes, so it blocks.
+pub fn mark_group_for_oom_kill(group: Pid) -> io::Result<()> {
+    for entry in std::fs::read_dir("/proc")? {
+        let entry = entry?;
+        let id = entry.file_name().to_str().and_then(|name| name.parse().ok());
+        // rustix panics for a kernel thread, whose group is 0.
+        #[allow(unsafe_code, reason = "the safe wrapper cannot return every group")]
+        // SAFETY: the call takes no pointers.
+        let is_member = id.is_some_and(|id| unsafe { libc::getpgid(id) } == group.as_raw_pid());
+        if is_member && let Err(error) = std::fs::write(entry.path().join("oom_score_adj"), "1000")
+        {
+            // The process may have exited, or changed its user.
+            let is_expected = Errno::from_io_error(&error)
+                .is_some_and(|errno| [Errno::NOENT, Errno::SRCH, Errno::ACCESS].contains(&errno));
+            if !is_expected {
+                return Err(error);
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Returns a file descriptor that becomes readable when `child` exits. Does not reap the child.
 pub fn exit_notifier(child: Pid) -> io::Result<OwnedFd> {
     Ok(pidfd_open(child, PidfdFlags::empty())?)

@@ -62,6 +62,11 @@ pub fn limit_after_spawn(_child: Pid, _limits: &[(Resource, u64)]) -> io::Result
     Ok(())
 }
 
+/// Has no effect, because macOS has no `oom_score_adj`.
+pub fn mark_group_for_oom_kill(_group: Pid) -> io::Result<()> {
+    Ok(())
+}
+
 /// Spawns a child that receives SIGTERM when this process exits, for whatever reason.
 pub fn spawn_supervised(
     command: &mut tokio::process::Command,

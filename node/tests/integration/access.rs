@@ -33,6 +33,7 @@ const ROUTE_RULES: &[(&str, &str, Option<usize>, u16)] = &[
     ("GET /metrics", "", READ, 200),
     ("GET /cpu", "", READ, 200),
     ("GET /local_program", "", WRITE, 200),
+    ("POST /local_program", "", WRITE, 200),
     ("PUT /age", r#"{"name":"app/a","age":1}"#, WRITE, 200),
     ("GET /age?prefix=app/", "", READ, 200),
     ("GET /ages?prefix=app/", "", READ, 200),
@@ -125,6 +126,7 @@ fn start_node(flags: &[&str]) -> (TestNode, tempfile::NamedTempFile) {
         &path,
         "--http-proxies",
         "127.0.0.0/8",
+        "--compute-local-program-post",
         "--compute-local-program-path",
         "/bin/sh",
     ];

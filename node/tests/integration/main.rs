@@ -16,6 +16,7 @@ mod fixture;
 mod http2;
 mod input;
 mod lifecycle;
+mod local_program;
 mod logs;
 mod metrics;
 mod openapi;

@@ -27,12 +27,7 @@ fn errors_and_warnings_name_the_setting() {
         (r#"local_program.env = ["A=\u0000"]"#, 2, "env: \"A\" is not a valid"),
         ("local_program.env = ['=a']", 2, "must be NAME=VALUE"),
         ("local_program.timeout = '0s'", 2, "timeout: must be at least 10ms"),
-        ("local_program.queue_max = 9223372036854775807", 2, "9223372036854775807 is too large"),
-        (
-            "local_program = { pool = 1, running_max = 3 }",
-            2,
-            "pool: requires running_max to be at least 4",
-        ),
+        ("local_program.body_bytes_max = '65MiB'", 2, "must be at most 64MiB"),
         ("local_program.path = '/no/program'", 0, "path: /no/program: No such file"),
         ("local_program.path = '/etc/passwd'", 0, "/etc/passwd: is not an executable file"),
     ] {
@@ -105,6 +100,7 @@ fn reference_lists_the_action_of_every_route() {
            | Route or RPC | JSON gateway | Action |\n|---|---|---|\n"
         .to_owned();
     page += "| `GET /cpu` | | Compute |\n| `GET /local_program` | | RunProgram |\n";
+    page += "| `POST /local_program` | | RunProgram |\n";
     for it in hearthd::endpoints::age::endpoints().into_iter().chain(hearthdb_http::routes::all()) {
         page += &format!(
             "| `{} {}` | | {:?} |\n",

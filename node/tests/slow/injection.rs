@@ -372,7 +372,8 @@ async fn check_watch_events(client: &Client, payloads: &[String]) -> Result<()> 
 }
 
 async fn check_all_fields(log_format: &str) -> Result<()> {
-    let flags = ["--log-format", log_format, "--log-level", "debug"];
+    let flags =
+        ["--log-format", log_format, "--log-level", "debug", "--compute-local-program-post"];
     let cluster = Cluster::start(Options::new(1).flags(flags)).await?;
     let (node, marker) = (cluster.node(0), cluster.directory().join("mark"));
     let client = &node.client;

@@ -48,6 +48,8 @@ mod membership;
 mod memory_quota;
 mod nemesis;
 mod operations;
+#[cfg(target_os = "linux")]
+mod out_of_memory;
 mod peer_port;
 #[cfg(target_os = "linux")]
 mod power_loss;

@@ -48,7 +48,7 @@ PRINCIPALS = "axRwroAtvnPCcszbF"
 # These actions involve no data, and follow the stored policy while the current one is unknown.
 STORED = {"Public", "Discover", "Probe", "Monitor", "Compute"}
 # The routes that a compute-only node serves.
-STORELESS = "GET /cpu", "GET /local_program", "GET /metrics", "GET /livez", "GET /roles/"
+STORELESS = "GET /cpu", "GET /local_program", "POST /local_program", "GET /metrics", "GET /livez", "GET /roles/"
 # For a node that cannot serve, so that thousands of requests fail soon.
 IMPATIENT = "--request-timeout=500ms"
 PATIENT = "--request-timeout=60s"

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearthdb_api::headers::{
-    HEARTH_BUSY, HEARTH_IDEMPOTENT_REPLAY, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE, IF_FENCE,
+    HEARTH_BUSY, HEARTH_IDEMPOTENT_REPLAY, HEARTH_QUEUE, IDEMPOTENCY_KEY, IDEMPOTENCY_KEY_AGE,
+    IF_FENCE,
 };
 use http_body_util::Full;
 use hyper::header::{
@@ -219,6 +220,10 @@ impl Client {
                     IDEMPOTENCY_KEY_AGE,
                     HeaderValue::from(started.elapsed().as_secs() + 1),
                 );
+            }
+            if call.kind == RequestKind::Program && pools.len() > 1 {
+                let may_queue = if backoff.all_tried() { "true" } else { "false" };
+                call.headers.insert(HEARTH_QUEUE, HeaderValue::from_static(may_queue));
             }
             let sent_at = Instant::now();
             let attempt_deadline = call.kind.deadline_for_attempt(sent_at, deadline, pools.len());

@@ -40,9 +40,11 @@ pub enum RequestKind {
     /// A computation, which is safe to retry but may be slow. Each attempt gets all of the
     /// remaining time.
     Compute,
-    /// A write without an idempotency key, or a run of the local program. Retried only if it was
-    /// definitely not applied.
+    /// A write without an idempotency key. Retried only if it was definitely not applied.
     Write,
+    /// A run of the local program, which is retried like a [`RequestKind::Write`]. It waits in a queue
+    /// only if no endpoint has a free run.
+    Program,
     /// A write with an idempotency key, which is safe to retry because it is applied at most once.
     /// Each attempt gets a fraction of the remaining time.
     IdempotentWrite,
@@ -90,7 +92,10 @@ impl RequestKind {
         match failure {
             FailureKind::NotSent => RetryDecision::Retry(None),
             FailureKind::ResponseLost
-                if matches!(self, Self::Write | Self::Batch | Self::MembershipChange) =>
+                if matches!(
+                    self,
+                    Self::Write | Self::Program | Self::Batch | Self::MembershipChange
+                ) =>
             {
                 RetryDecision::Stop
             }
@@ -108,6 +113,10 @@ impl RequestKind {
             FailureKind::Rejected(Problem { retry_after: Some(after), .. }) => {
                 RetryDecision::Retry(Some(*after))
             }
+            // The jitter of the backoff spreads the clients over the queues.
+            FailureKind::Rejected(problem) if problem.has_code(Code::ProgramBusy) => {
+                RetryDecision::Retry(None)
+            }
             FailureKind::Rejected(_) => RetryDecision::Failover,
         }
     }
@@ -117,6 +126,7 @@ impl RequestKind {
         matches!(
             self,
             Self::Write
+                | Self::Program
                 | Self::IdempotentWrite
                 | Self::AcquireLock
                 | Self::Batch
@@ -130,7 +140,7 @@ impl RequestKind {
             Self::Read | Self::Compute | Self::IdempotentWrite | Self::AcquireLock => {
                 problem.retryable
             }
-            Self::Write | Self::Batch => {
+            Self::Write | Self::Program | Self::Batch => {
                 problem.retryable && problem.outcome == Outcome::NotApplied
             }
             Self::MembershipChange => {
@@ -149,7 +159,7 @@ impl RequestKind {
             | Self::AcquireLock
             | Self::DryRun
             | Self::Batch => true,
-            Self::Write | Self::MembershipChange => false,
+            Self::Write | Self::Program | Self::MembershipChange => false,
         }
     }
 
@@ -165,7 +175,11 @@ impl RequestKind {
             Self::Read | Self::IdempotentWrite => ATTEMPT_TIMEOUT_MAX,
             Self::DryRun => DRY_RUN_TIMEOUT_MAX,
             Self::Batch => Duration::MAX,
-            Self::Compute | Self::Write | Self::AcquireLock | Self::MembershipChange => {
+            Self::Compute
+            | Self::Write
+            | Self::Program
+            | Self::AcquireLock
+            | Self::MembershipChange => {
                 return deadline;
             }
         };

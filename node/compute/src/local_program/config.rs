@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use crate::pool::PoolConfig;
 
-/// Number of file descriptors that a running program needs: its output pipe and its exit notifier.
+/// Number of file descriptors that a running program needs: its error pipe and its exit notifier.
 pub const DESCRIPTORS_PER_RUN: usize = 1 + hearthdb_sys::EXIT_NOTIFIER_FDS;
+/// Number of further descriptors for a run with input: the pipes of its input and output.
+pub const DESCRIPTORS_PER_INPUT: usize = 2;
 
 /// The program and its limits. Nothing here comes from a request.
 #[derive(Debug, Clone)]
@@ -20,7 +22,7 @@ pub struct LocalProgramConfig {
     pub env: Vec<(String, String)>,
     /// `compute.local_program.working_dir`: absolute path of the working directory.
     pub working_dir: PathBuf,
-    /// `compute.local_program.timeout`: maximum run time before the process group is killed,
+    /// `compute.local_program.timeout`: maximum run time before the process group is terminated,
     /// excluding time spent in the queue.
     pub timeout: Duration,
     /// `compute.local_program.running_max`: maximum number of concurrent runs, at least 1.
@@ -28,9 +30,12 @@ pub struct LocalProgramConfig {
     /// `compute.local_program.queue_max`: maximum number of queued requests. Further requests are
     /// rejected.
     pub queue_max: usize,
-    /// Maximum output retained for the log, at least 1.
-    /// The rest is read and discarded. A program that writes 1024 times this much is killed.
-    pub output_bytes_max: usize,
+    /// Maximum time that a request waits in the queue.
+    pub queue_wait_max: Duration,
+    /// `compute.local_program.body_bytes_max`: maximum size of a run's input, and of its output.
+    pub body_bytes_max: usize,
+    /// Maximum size of all inputs and outputs together, at least twice `body_bytes_max`.
+    pub buffer_bytes_max: usize,
     /// `compute.local_program.memory_bytes_max`: maximum writable memory per process.
     pub memory_bytes_max: u64,
     /// Maximum number of open file descriptors per process.
@@ -43,9 +48,8 @@ pub struct LocalProgramConfig {
 
 impl LocalProgramConfig {
     /// Returns the maximum number of concurrent runs that fill the pool: a quarter of
-    /// `running_max`, limited by the pool size. Half of the run permits are always reserved for
-    /// requests.
+    /// `running_max` or one, limited by the pool size.
     pub fn precompute_runs_max(&self) -> usize {
-        (self.running_max / 4).min(self.pool.size)
+        (self.running_max / 4).max(1).min(self.pool.size)
     }
 }

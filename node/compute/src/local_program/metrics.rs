@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use prometheus::{Histogram, HistogramOpts, IntCounterVec, IntGauge, Opts, Registry};
 
+use crate::local_program::error::LocalProgramError;
+
 /// The outcome of a request, used as the `outcome` label.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Outcome {
@@ -19,7 +21,7 @@ pub(super) enum Outcome {
     SpawnError,
     /// The request was rejected.
     Overloaded,
-    /// The caller cancelled the request while it was queued or running.
+    /// The caller left the queue, or the node stopped during the run.
     Cancelled,
     /// The exit status was lost.
     ExitStatusLost,
@@ -36,6 +38,19 @@ impl Outcome {
         Self::Cancelled,
         Self::ExitStatusLost,
     ];
+
+    /// Returns the outcome of a run that started and then failed with `error`.
+    pub(super) fn of_error(error: &LocalProgramError) -> Self {
+        match error {
+            LocalProgramError::Signal { .. } => Self::Signal,
+            LocalProgramError::Timeout { .. } => Self::Timeout,
+            LocalProgramError::OutputLimit { .. }
+            | LocalProgramError::OutputMemory { .. }
+            | LocalProgramError::ErrorOutputLimit { .. } => Self::OutputLimit,
+            LocalProgramError::Interrupted => Self::Cancelled,
+            _ => Self::ExitStatusLost,
+        }
+    }
 
     fn label(self) -> &'static str {
         match self {
@@ -105,6 +120,11 @@ impl Metrics {
         self.duration_seconds.observe(elapsed.as_secs_f64());
     }
 
+    /// Returns the number of running programs and queued requests.
+    pub(super) fn requests(&self) -> usize {
+        usize::try_from(self.running.get() + self.waiting.get()).unwrap_or_default()
+    }
+
     /// Counts a running program until the guard is dropped.
     pub(super) fn track_running(&self) -> RunningGuard {
         self.running.inc();
@@ -112,7 +132,7 @@ impl Metrics {
     }
 
     /// Counts a queued request until the guard is dropped. The request counts as cancelled unless
-    /// it was dequeued to run.
+    /// it was dequeued.
     pub(super) fn track_queued(&self) -> QueuedGuard<'_> {
         self.waiting.inc();
         QueuedGuard { metrics: self, dequeued: false }
@@ -135,7 +155,7 @@ pub(super) struct QueuedGuard<'a> {
 }
 
 impl QueuedGuard<'_> {
-    /// Records that the request has left the queue to run.
+    /// Records that the request has left the queue, to run or to be refused.
     pub(super) fn mark_dequeued(mut self) {
         self.dequeued = true;
     }

@@ -1,45 +1,52 @@
-//! `/local_program`: runs a fixed executable and returns its exit status.
+//! `/local_program`: runs a fixed executable and returns its exit status and, for a run with input,
+//! its output.
 //!
-//! A request takes an admission permit (or is rejected) and waits for a run permit. A dedicated
-//! task then supervises the program until it exits, times out or exceeds the output limit, or the
-//! request is cancelled. The task owns the program, so dropping the request's future leaks nothing.
+//! A request waits in the [`queue`] for a [`Turn`], or is refused. A dedicated task then supervises the
+//! program until it exits, times out or exceeds an output limit. The task owns the program, so a
+//! request that is dropped neither leaks nor interrupts it.
 //!
 //! Invariants:
-//! - The program, arguments and environment are fixed. No shell, search path or request data is
-//!   involved.
-//! - At most `running_max` programs exist, including zombies and programs being killed, and at most
-//!   `queue_max` requests are queued. Processes left in a program's group are killed with it, and
-//!   reaped by `App::main` if they are reparented to this process.
-//! - The process group is killed and the program reaped before its permits are released.
-//! - The response does not wait for leftover processes, even if they hold the output pipe open.
-//! - Precomputed runs have a lower priority, and leave at least half of the run permits to
-//!   requests.
+//! - The program, arguments and environment are fixed. No shell or search path is involved, and a
+//!   request's data goes only to standard input.
+//! - At most `running_max` programs exist, including zombies and programs being killed. Processes left
+//!   in a program's group are killed with it, and reaped by `App::main` if they are reparented to this
+//!   process.
+//! - The process group is killed and the program reaped before its permit is released.
+//! - The response waits for leftover processes only while they hold the pipe of its output.
+//! - Precomputed runs have a lower priority, and start only while over half of the permits are free.
 //!
 //! Known limitations: a program that moves to another process group or session escapes the kill. If
 //! this process is killed by SIGKILL, running programs continue until they exit. Requires Linux 5.3
 //! or later (`pidfd_open`).
 
+pub mod buffers;
 pub mod config;
 pub mod error;
+mod error_output;
 mod metrics;
-mod output;
+mod pipes;
 mod precompute;
 mod process;
+mod queue;
 mod runs;
 
 use std::num::NonZero;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 
 use anyhow::Context;
+use hearthdb_monitoring::log_throttle::LogThrottle;
 use prometheus::Registry;
-use tokio::sync::{Semaphore, oneshot};
+use tokio::sync::watch;
 use tracing::warn;
 
+use crate::local_program::buffers::{Buffer, BufferBudget};
 use crate::local_program::config::LocalProgramConfig;
 use crate::local_program::error::LocalProgramError;
+use crate::local_program::error_output::ErrorLog;
 use crate::local_program::metrics::{Metrics, Outcome};
-use crate::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
+use crate::local_program::queue::{RunPermit, RunQueue};
+pub use crate::local_program::runs::RunResult;
+use crate::local_program::runs::{Run, RunnerState};
 use crate::pool::{ComputeMetrics, ComputeResult, Pool};
 use crate::workers::Workers;
 
@@ -83,9 +90,11 @@ impl LocalProgram {
         let precompute_limit = config.precompute_runs_max();
         let shared = RunnerState {
             metrics: Metrics::new(registry).context("cannot register the local program metrics")?,
-            admission_permits: Arc::new(Semaphore::new(config.running_max + config.queue_max)),
-            run_permits: Arc::new(Semaphore::new(config.running_max)),
-            average_run_ms: AtomicU64::new(0),
+            queue: RunQueue::new(&config),
+            buffers: BufferBudget::new(config.buffer_bytes_max),
+            error_log: ErrorLog::new(),
+            warnings: LogThrottle::default(),
+            stop: watch::Sender::new(false),
             spawners: spawners.context("cannot start the spawner threads")?,
             cores,
             pool: Pool::new(config.pool, metrics.endpoint("local_program")),
@@ -100,42 +109,66 @@ impl LocalProgram {
         Ok(Self { shared, _owner: owner })
     }
 
-    /// Returns an exit status from the pool or from a new run. Each status is returned only once.
+    /// Returns an exit status from the pool, if there is one. Each status is returned only once.
+    pub fn take_precomputed(&self) -> Option<ComputeResult<u8>> {
+        self.shared.pool.take()
+    }
+
+    /// Returns an empty buffer for the input of a run.
+    pub fn input_buffer(&self) -> Buffer {
+        self.shared.buffers.input()
+    }
+
+    /// Returns a turn if a run can start at once.
+    pub fn try_turn(&self) -> Option<Turn> {
+        self.shared.queue.try_acquire().map(|permit| Turn { shared: self.shared.clone(), permit })
+    }
+
+    /// Waits in the queue. Dropping the future leaves it.
     ///
-    /// Fails immediately if the queue is full, and otherwise waits for a run permit. Dropping the
-    /// future releases the permits and kills the program if it is running. Requires a Tokio runtime
-    /// with I/O and time enabled.
+    /// # Errors
+    /// Fails with [`LocalProgramError::Overloaded`] or [`LocalProgramError::Stopping`].
+    pub async fn wait_for_turn(&self) -> Result<Turn, LocalProgramError> {
+        let shared = self.shared.clone();
+        let waiting = shared.metrics.track_queued();
+        let permit = shared.queue.acquire().await;
+        waiting.mark_dequeued();
+        let permit = permit.inspect_err(|_| shared.metrics.record_outcome(Outcome::Overloaded))?;
+        Ok(Turn { shared, permit })
+    }
+
+    /// Starts no further run, terminates those in progress, and waits until they have ended.
+    pub async fn shut_down(&self) {
+        self.shared.queue.close();
+        self.shared.stop.send_replace(true);
+        self.shared.stop.closed().await;
+    }
+}
+
+/// The right to start one run.
+pub struct Turn {
+    shared: Arc<RunnerState>,
+    permit: RunPermit,
+}
+
+impl Turn {
+    /// Runs the program, and logs its standard error under `request_id`. The run continues if the future
+    /// is dropped. Requires a Tokio runtime with I/O and time enabled.
     ///
     /// # Errors
     /// See [`LocalProgramError`].
-    pub async fn run(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
-        let shared = &self.shared;
-        if let Some(result) = shared.pool.take() {
-            return Ok(result);
-        }
-        let value = self.run_now().await?.status;
+    pub async fn run(
+        self,
+        request_id: String,
+        input: Option<Buffer>,
+    ) -> Result<RunResult, LocalProgramError> {
+        let Self { shared, permit } = self;
+        let run = Run { permit, request_id: Some(request_id), input };
+        let task = tokio::spawn(shared.clone().supervise(run));
+        let result =
+            task.await.map_err(|error| LocalProgramError::ExitStatusLost(error.into()))??;
         shared.pool.record_live_result();
-        Ok(ComputeResult::live(value))
-    }
-
-    async fn run_now(&self) -> Result<RunResult, LocalProgramError> {
-        let shared = &self.shared;
-        let Ok(admission) = shared.admission_permits.clone().try_acquire_owned() else {
-            shared.metrics.record_outcome(Outcome::Overloaded);
-            return Err(LocalProgramError::Overloaded { retry_after: shared.retry_after() });
-        };
-        let waiting = shared.metrics.track_queued();
-        let run_permit = shared.run_permits.clone().acquire_owned().await;
-        waiting.mark_dequeued();
-        let Ok(run_permit) = run_permit else {
-            return Err(LocalProgramError::exit_status_lost("the queue is closed"));
-        };
-        let (reply, response) = oneshot::channel();
-        let permits = RunPermits { _admission_permit: Some(admission), _run_permit: run_permit };
-        tokio::spawn(shared.clone().supervise(permits, RunPurpose::Request, reply));
-        response.await.unwrap_or_else(|_| {
-            Err(LocalProgramError::exit_status_lost("the node is shutting down"))
-        })
+        Ok(result)
     }
 }
 

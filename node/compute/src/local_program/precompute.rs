@@ -7,14 +7,14 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
 use crate::PRODUCER_POLL_INTERVAL;
 use crate::local_program::error::LocalProgramError;
-use crate::local_program::runs::{RunPermits, RunPurpose, RunResult, RunnerState};
+use crate::local_program::queue::RunPermit;
+use crate::local_program::runs::{Run, RunnerState};
 
 /// Assumed CPU time of a run until the first run has been measured.
 const INITIAL_CPU_ESTIMATE: Duration = Duration::from_millis(2);
@@ -46,9 +46,10 @@ pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
             && in_flight.len() < shared.config.precompute_runs_max();
         let now = Instant::now();
         if due && now >= next_start {
-            match shared.try_acquire_precompute_permits() {
-                Some(permits) => {
-                    in_flight.spawn(run(shared.clone(), permits));
+            let is_idle = shared.queue.running() < shared.config.running_max.div_ceil(2);
+            match is_idle.then(|| shared.queue.try_acquire()).flatten() {
+                Some(permit) => {
+                    in_flight.spawn(run(shared.clone(), permit));
                     next_start = now + cpu_time + shared.pool.config().pause_after(cpu_time);
                 }
                 None => next_start = now + PRODUCER_POLL_INTERVAL,
@@ -61,11 +62,9 @@ pub(super) async fn produce(shared: Arc<RunnerState>, owners: Weak<()>) {
 }
 
 /// Runs the program once and adds its exit status to the pool. Returns the CPU time it used.
-async fn run(shared: Arc<RunnerState>, permits: RunPermits) -> Result<Duration, LocalProgramError> {
-    let (reply, response) = oneshot::channel();
-    Arc::clone(&shared).supervise(permits, RunPurpose::Precompute, reply).await;
-    let lost = |_| Err(LocalProgramError::exit_status_lost("the node is shutting down"));
-    let RunResult { status, cpu_time } = response.await.unwrap_or_else(lost)?;
-    shared.pool.fill([status]);
-    Ok(cpu_time)
+async fn run(shared: Arc<RunnerState>, permit: RunPermit) -> Result<Duration, LocalProgramError> {
+    let result =
+        Arc::clone(&shared).supervise(Run { permit, request_id: None, input: None }).await?;
+    shared.pool.fill([result.status]);
+    Ok(result.cpu_time)
 }

@@ -18,7 +18,8 @@ use tokio::net::unix::pipe;
 
 use crate::local_program::config::LocalProgramConfig;
 use crate::local_program::error::LocalProgramError;
-use crate::local_program::output::Output;
+use crate::local_program::error_output::ErrorOutput;
+use crate::local_program::pipes::Pipes;
 
 /// Maximum time that dropping a [`ProcessGroup`] blocks for the killed program to exit. SIGKILL
 /// takes effect in microseconds unless the process is stuck in the kernel, which must not hang the
@@ -45,8 +46,9 @@ struct ProcessGroup {
 /// A newly spawned program that is not yet registered with the runtime.
 pub(super) struct SpawnedProcess {
     group: ProcessGroup,
-    /// Standard output and standard error in one stream.
-    output: OwnedFd,
+    stderr: OwnedFd,
+    /// Standard input and standard output, if the run has input.
+    pipes: Option<(OwnedFd, OwnedFd)>,
 }
 
 impl SpawnedProcess {
@@ -69,21 +71,23 @@ impl SpawnedProcess {
     pub(super) fn start(
         config: &LocalProgramConfig,
         niceness: i32,
+        has_input: bool,
     ) -> Result<Self, LocalProgramError> {
-        let (group, output) = Self::spawn(config)
+        let process = Self::spawn(config, has_input)
             .map_err(|error| LocalProgramError::from_spawn_error(config, error))?;
         if niceness > 0
             && let Err(error) = getpriority_process(None)
-                .and_then(|own| setpriority_pgrp(Some(group.id), own + niceness))
+                .and_then(|own| setpriority_pgrp(Some(process.group.id), own + niceness))
         {
             // The program may have exited, or changed its user.
             tracing::debug!(%error, "cannot lower the priority of the local program");
         }
-        Self { group, output }.prepare(config).map_err(LocalProgramError::ExitStatusLost)
+        process.prepare(config).map_err(LocalProgramError::ExitStatusLost)
     }
 
-    fn spawn(config: &LocalProgramConfig) -> io::Result<(ProcessGroup, OwnedFd)> {
-        let (output, writer) = io::pipe()?;
+    fn spawn(config: &LocalProgramConfig, has_input: bool) -> io::Result<Self> {
+        let (stderr, stderr_writer) = io::pipe()?;
+        let data_stream = if has_input { Stdio::piped } else { Stdio::null };
         let mut command = Command::new(&config.program);
         command
             .args(&config.args)
@@ -91,16 +95,17 @@ impl SpawnedProcess {
             .envs(config.env.iter().map(|(name, value)| (name, value)))
             .current_dir(&config.working_dir)
             .process_group(0)
-            .stdin(Stdio::null())
-            .stdout(writer.try_clone()?)
-            .stderr(writer);
+            .stdin(data_stream())
+            .stdout(data_stream())
+            .stderr(stderr_writer);
         hearthdb_sys::limit_before_spawn(&mut command, &limits(config));
         let child = command.spawn()?;
-        // Dropping the command closes this process's copies of the write end.
-        Ok((
-            ProcessGroup { id: Pid::from_child(&child), exit_fd: None, reaped: false },
-            output.into(),
-        ))
+        // Dropping the command closes this process's copy of the write end.
+        Ok(Self {
+            group: ProcessGroup { id: Pid::from_child(&child), exit_fd: None, reaped: false },
+            stderr: stderr.into(),
+            pipes: child.stdin.map(OwnedFd::from).zip(child.stdout.map(OwnedFd::from)),
+        })
     }
 
     /// Sets the program's resource limits and opens its exit notifier.
@@ -110,18 +115,24 @@ impl SpawnedProcess {
         Ok(self)
     }
 
-    /// Registers the program and its output with the runtime. At most `retained_bytes_max` bytes of
-    /// output are retained.
+    /// Registers the program and its pipes with the runtime.
     ///
     /// Must be called within a Tokio runtime.
-    pub(super) fn register(self, retained_bytes_max: usize) -> io::Result<(Process, Output)> {
-        let Self { group, output } = self;
+    pub(super) fn register(self) -> io::Result<(Process, ErrorOutput, Option<Pipes>)> {
+        let Self { group, stderr, pipes } = self;
         let exit_fd = group
             .exit_fd
             .clone()
             .ok_or_else(|| io::Error::other("the process has no exit notifier"))?;
-        let output = Output::new(pipe::Receiver::from_owned_fd(output)?, retained_bytes_max);
-        Ok((Process { exited: register_exit_fd(exit_fd)?, group }, output))
+        let errors = ErrorOutput::new(pipe::Receiver::from_owned_fd(stderr)?);
+        let pipes = match pipes {
+            Some((stdin, stdout)) => Some(Pipes {
+                stdin: pipe::Sender::from_owned_fd(stdin)?,
+                stdout: pipe::Receiver::from_owned_fd(stdout)?,
+            }),
+            None => None,
+        };
+        Ok((Process { exited: register_exit_fd(exit_fd)?, group }, errors, pipes))
     }
 }
 
@@ -145,24 +156,24 @@ impl Process {
         self.exited.readable().await.map(|_| ())
     }
 
-    /// Kills every process of the group.
-    pub(super) fn kill(&self) {
-        self.group.kill();
+    /// Sends `signal` to every process of the group.
+    pub(super) fn signal(&self, signal: Signal) {
+        self.group.signal(signal);
     }
 
     /// Waits until the program has exited, kills the rest of its group, and collects its status.
     pub(super) async fn reap(mut self) -> io::Result<ProcessExit> {
         self.wait_for_exit().await?;
-        self.kill();
+        self.signal(Signal::KILL);
         self.group.collect_status()
     }
 }
 
 impl ProcessGroup {
-    fn kill(&self) {
+    fn signal(&self, signal: Signal) {
         assert!(!self.reaped, "the PID may have been reused");
         // This can only fail if the group is already empty.
-        let _ = kill_process_group(self.id, Signal::KILL);
+        let _ = kill_process_group(self.id, signal);
     }
 
     /// Collects the status of the program, which has exited.
@@ -226,7 +237,7 @@ impl Drop for ProcessGroup {
         if self.reaped {
             return;
         }
-        self.kill();
+        self.signal(Signal::KILL);
         let _ = match &self.exit_fd {
             Some(exit_fd) => {
                 poll(&mut [PollFd::new(exit_fd, PollFlags::IN)], Some(&DROP_WAIT)).map(drop)

@@ -1,29 +1,38 @@
-//! Supervision of each run, from acquiring a run permit until the program is reaped, and the state
-//! that runs share.
+//! Supervision of each run, from its start until the program is reaped, and the state that runs share.
 
+use std::future::pending;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rustix::process::Pid;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::time::{Instant, sleep_until};
+use hearthdb_monitoring::log_throttle::LogThrottle;
+use rustix::process::{Pid, Signal};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, warn};
 
 use crate::PRODUCER_NICENESS;
+use crate::local_program::buffers::{Buffer, BufferBudget};
 use crate::local_program::config::LocalProgramConfig;
 use crate::local_program::error::LocalProgramError;
-use crate::local_program::metrics::{Metrics, Outcome};
-use crate::local_program::output::Output;
+use crate::local_program::error_output::{ErrorLog, ErrorOutput};
+use crate::local_program::metrics::{Metrics, Outcome, RunningGuard};
+use crate::local_program::pipes::{self, Pipes};
 use crate::local_program::process::{Process, ProcessExit, SpawnedProcess};
+use crate::local_program::queue::{RunPermit, RunQueue};
 use crate::pool::Pool;
 use crate::workers::Workers;
 
-/// Minimum retry delay suggested to a rejected caller. `Retry-After` has a resolution of one
-/// second.
-const RETRY_AFTER_MIN: Duration = Duration::from_secs(1);
+/// Time between SIGTERM and SIGKILL.
+pub(super) const TERMINATION_GRACE: Duration = Duration::from_secs(2);
+
+/// Age at which a run's processes are marked as the first to be killed if memory runs out. A younger
+/// run has taken little memory, and a short program would pay much of its cost for the marking. Marking
+/// at the start would also miss a child that is forked at once, and could hit a process that still
+/// shares the node's memory, which the kernel would kill together with it.
+const OOM_MARK_DELAY: Duration = Duration::from_millis(10);
 
 /// Returns the niceness, relative to this process, of the program for the last of `requests`.
 ///
@@ -38,13 +47,12 @@ pub(super) fn request_niceness(requests: usize, cores: usize) -> i32 {
 pub(super) struct RunnerState {
     pub(super) config: LocalProgramConfig,
     pub(super) metrics: Metrics,
-    /// Admission permits, covering both running and queued requests. A request that gets no permit
-    /// is rejected.
-    pub(super) admission_permits: Arc<Semaphore>,
-    /// Permits to start a program, granted in FIFO order.
-    pub(super) run_permits: Arc<Semaphore>,
-    /// Moving average of recent run times, in milliseconds.
-    pub(super) average_run_ms: AtomicU64,
+    pub(super) queue: RunQueue,
+    pub(super) buffers: Arc<BufferBudget>,
+    pub(super) error_log: ErrorLog,
+    pub(super) warnings: LogThrottle,
+    /// Becomes true when the runs must end. Each run holds a receiver until its program is reaped.
+    pub(super) stop: watch::Sender<bool>,
     /// Threads that spawn programs.
     pub(super) spawners: Workers<()>,
     pub(super) cores: usize,
@@ -52,169 +60,171 @@ pub(super) struct RunnerState {
     pub(super) pool: Pool<u8>,
 }
 
-/// A run permit and, for a request, its admission permit. Both are released when the program is
-/// reaped.
-pub(super) struct RunPermits {
-    pub(super) _admission_permit: Option<OwnedSemaphorePermit>,
-    pub(super) _run_permit: OwnedSemaphorePermit,
+/// A run that is about to start.
+pub(super) struct Run {
+    pub(super) permit: RunPermit,
+    /// `None` for a run that fills the pool.
+    pub(super) request_id: Option<String>,
+    /// `None` if the program gets no input, and its output is discarded.
+    pub(super) input: Option<Buffer>,
 }
 
-/// The reason for a run.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum RunPurpose {
-    /// The run serves a waiting request.
-    Request,
-    /// The run fills the pool.
-    Precompute,
-}
-
-/// The exit status and CPU time of a run.
-pub(super) struct RunResult {
-    pub(super) status: u8,
+/// The result of a program that has exited.
+#[derive(Debug)]
+pub struct RunResult {
+    /// The exit status.
+    pub status: u8,
+    /// The standard output, if the run had input.
+    pub output: Option<Buffer>,
     pub(super) cpu_time: Duration,
 }
 
-/// The channel that receives the result of a run.
-pub(super) type Reply = oneshot::Sender<Result<RunResult, LocalProgramError>>;
-
 impl RunnerState {
-    /// Starts the program and supervises it until it is reaped.
+    /// Starts the program and supervises it until it has ended. Dropping the future kills it.
     pub(super) async fn supervise(
         self: Arc<Self>,
-        permits: RunPermits,
-        purpose: RunPurpose,
-        mut reply: Reply,
-    ) {
+        run: Run,
+    ) -> Result<RunResult, LocalProgramError> {
+        let Run { permit, request_id, input } = run;
+        let stop = self.stop.subscribe();
         let running = self.metrics.track_running();
-        let start = Instant::now();
-        let (process, mut output) = match self.start(purpose).await {
-            Ok(started) => started,
+        let niceness = match request_id {
+            Some(_) => request_niceness(self.metrics.requests(), self.cores),
+            None => PRODUCER_NICENESS,
+        };
+        let started = self.start(niceness, input.is_some()).await;
+        let (process, mut errors, pipes) =
+            started.inspect_err(|_| self.metrics.record_outcome(Outcome::SpawnError))?;
+        let result = match self.wait(&process, &mut errors, pipes.zip(input), stop.clone()).await {
+            Ok(output) => interpret_exit(process.reap().await, output),
             Err(error) => {
-                self.metrics.record_outcome(Outcome::SpawnError);
-                drop((running, permits));
-                let _ = reply.send(Err(error));
-                return;
+                // The program may be slow to die, and counts against the limit until then.
+                tokio::spawn(reap(process, (permit, running, stop.clone())));
+                Err(error)
             }
         };
-        let id = process.id();
-        let timeout = self.config.timeout;
-        // Wait for the first event that ends the run. The program is then still alive or a zombie.
-        let kill_reason = tokio::select! {
-            // Poll in this order, so that a program that exits just in time reports its status.
-            biased;
-            // An error means that the runtime is shutting down, which reaping will report.
-            _ = process.wait_for_exit() => None,
-            () = reply.closed() => {
-                let error = LocalProgramError::exit_status_lost("the request was cancelled");
-                Some((Outcome::Cancelled, error))
-            }
-            bytes = output.read_until_limit() => {
-                Some((Outcome::OutputLimit, LocalProgramError::OutputLimit { bytes }))
-            }
-            () = sleep_until(start + timeout) => {
-                Some((Outcome::Timeout, LocalProgramError::Timeout { after: timeout }))
-            }
-        };
-        let elapsed = start.elapsed();
-        self.metrics.record_duration(elapsed);
-        self.update_average(elapsed);
-        let Some((outcome, error)) = kill_reason else {
-            let result = self.interpret_exit(process.reap().await, id, output);
-            // Release the permits before replying, so that an immediate follow-up request is not
-            // rejected.
-            drop((running, permits));
-            let _ = reply.send(result);
-            return;
-        };
-        self.metrics.record_outcome(outcome);
-        process.kill();
-        debug!(
-            %error,
-            process = id.as_raw_pid(),
-            output = output.into_text(),
-            "killed the local program"
-        );
-        // Reply before releasing the permits: the program may be slow to die, and counts against
-        // the limit until then.
-        let _ = reply.send(Err(error));
-        if let Err(error) = process.reap().await {
-            warn!(%error, process = id.as_raw_pid(), "cannot reap the local program");
-        }
-        drop((running, permits));
-    }
-
-    /// Acquires a run permit for precomputation, unless half of the permits are already in use.
-    pub(super) fn try_acquire_precompute_permits(&self) -> Option<RunPermits> {
-        if self.run_permits.available_permits() <= self.config.running_max / 2 {
-            return None;
-        }
-        let run_permit = Arc::clone(&self.run_permits).try_acquire_owned().ok()?;
-        Some(RunPermits { _admission_permit: None, _run_permit: run_permit })
+        self.metrics
+            .record_outcome(result.as_ref().map_or_else(Outcome::of_error, |_| Outcome::Ok));
+        let ending = result.as_ref().map(|result| result.status);
+        self.error_log.log(request_id.as_deref(), ending, &errors.into_text());
+        result
     }
 
     /// Starts the program, on a thread that may block.
     async fn start(
         self: &Arc<Self>,
-        purpose: RunPurpose,
-    ) -> Result<(Process, Output), LocalProgramError> {
+        niceness: i32,
+        has_input: bool,
+    ) -> Result<(Process, ErrorOutput, Option<Pipes>), LocalProgramError> {
         let shared = self.clone();
-        let niceness = match purpose {
-            RunPurpose::Precompute => PRODUCER_NICENESS,
-            RunPurpose::Request => {
-                let permits = self.config.running_max + self.config.queue_max;
-                request_niceness(permits - self.admission_permits.available_permits(), self.cores)
-            }
-        };
-        let start = move |_: &mut ()| SpawnedProcess::start(&shared.config, niceness);
+        let start = move |_: &mut ()| SpawnedProcess::start(&shared.config, niceness, has_input);
         // The queue is never full, because its capacity equals the number of run permits.
         let started = self
             .spawners
             .run(1, Duration::ZERO, start)
             .await
             .map_err(|_| LocalProgramError::exit_status_lost("the spawner thread exited"))?;
-        started?.register(self.config.output_bytes_max).map_err(LocalProgramError::ExitStatusLost)
+        started?.register().map_err(LocalProgramError::ExitStatusLost)
     }
 
-    /// Converts the wait status of a program into the caller's result.
-    fn interpret_exit(
-        &self,
-        exit: io::Result<ProcessExit>,
-        id: Pid,
-        output: Output,
-    ) -> Result<RunResult, LocalProgramError> {
-        let ProcessExit { status, cpu_time } = exit.map_err(|error| {
-            self.metrics.record_outcome(Outcome::ExitStatusLost);
-            LocalProgramError::ExitStatusLost(error)
-        })?;
-        // An exit code has eight bits. A program without an exit code was terminated by a signal.
-        if let Some(status) = status.code().and_then(|code| u8::try_from(code).ok()) {
-            self.metrics.record_outcome(Outcome::Ok);
-            return Ok(RunResult { status, cpu_time });
+    /// Waits until the program has exited, and returns its output if it had input.
+    ///
+    /// # Errors
+    /// Returns the reason for which the program has been terminated instead.
+    async fn wait(
+        self: &Arc<Self>,
+        process: &Process,
+        errors: &mut ErrorOutput,
+        exchange: Option<(Pipes, Buffer)>,
+        mut stop: watch::Receiver<bool>,
+    ) -> Result<Option<Buffer>, LocalProgramError> {
+        let start = Instant::now();
+        let (stdin, mut stdout) =
+            exchange.map(|(pipes, input)| ((pipes.stdin, input), pipes.stdout)).unzip();
+        // Both pipes stay open until the program has ended, so that it never takes a part of its input
+        // for the whole.
+        let mut writing = pin!(async {
+            let Some((stdin, input)) = stdin else { return Ok(()) };
+            pipes::write_input(stdin, input).await.map_err(LocalProgramError::ExitStatusLost)
+        });
+        let exit = async {
+            let output = match &mut stdout {
+                Some(stdout) => {
+                    let bytes_max = self.config.body_bytes_max;
+                    Some(pipes::read_output(stdout, self.buffers.output(), bytes_max).await?)
+                }
+                None => None,
+            };
+            process.wait_for_exit().await.map_err(LocalProgramError::ExitStatusLost)?;
+            Ok(output)
+        };
+        let result = tokio::select! {
+            // Poll in this order, so that a program that exits just in time reports its status.
+            biased;
+            result = exit => result,
+            Err(error) = &mut writing => Err(error),
+            Err(error) = errors.read_to_end() => Err(error),
+            () = sleep_until(start + self.config.timeout) => {
+                Err(LocalProgramError::Timeout { after: self.config.timeout })
+            }
+            _ = stop.wait_for(|must_stop| *must_stop) => Err(LocalProgramError::Interrupted),
+            never = self.mark_for_oom_kill(process.id()) => never,
+        };
+        self.metrics.record_duration(start.elapsed());
+        self.queue.record_run(start.elapsed());
+        if result.is_err() {
+            terminate(process, errors).await;
         }
-        self.metrics.record_outcome(Outcome::Signal);
-        let signal = status.signal().unwrap_or_default();
-        debug!(
-            signal,
-            process = id.as_raw_pid(),
-            output = output.into_text(),
-            "the local program was terminated by a signal"
-        );
-        Err(LocalProgramError::Signal { signal })
+        result
     }
 
-    /// Updates the moving average, giving the new sample a weight of one eighth.
-    fn update_average(&self, elapsed: Duration) {
-        let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX / 8);
-        let old_ms = self.average_run_ms.load(Ordering::Relaxed);
-        // Concurrent updates may overwrite each other, which is acceptable for an estimate.
-        self.average_run_ms.store(old_ms - old_ms / 8 + elapsed_ms / 8, Ordering::Relaxed);
+    /// Makes the kernel kill the processes of `group` before the node, if memory runs out.
+    async fn mark_for_oom_kill(self: &Arc<Self>, group: Pid) -> ! {
+        sleep(OOM_MARK_DELAY).await;
+        let shared = self.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = hearthdb_sys::mark_group_for_oom_kill(group)
+                && shared.warnings.should_log("oom_score_adj")
+            {
+                warn!(
+                    %error,
+                    "cannot raise the oom_score_adj of the local program, so the kernel may kill the \
+                     node instead of it when memory runs out. Mount /proc writable"
+                );
+            }
+        });
+        pending().await
     }
+}
 
-    /// Estimates the time until the currently queued requests have been served.
-    pub(super) fn retry_after(&self) -> Duration {
-        let rounds = self.config.queue_max / self.config.running_max + 1;
-        let average_run_time = Duration::from_millis(self.average_run_ms.load(Ordering::Relaxed));
-        let drain_time = average_run_time.saturating_mul(u32::try_from(rounds).unwrap_or(u32::MAX));
-        drain_time.min(self.config.timeout).max(RETRY_AFTER_MIN)
+/// Sends SIGTERM to the program's group, and SIGKILL once the group has ended or had its time.
+async fn terminate(process: &Process, errors: &mut ErrorOutput) {
+    process.signal(Signal::TERM);
+    // A shell exits at once, while its children clean up. They hold the pipe until they have exited.
+    let ending = async { tokio::join!(process.wait_for_exit(), errors.read_to_end()) };
+    if timeout(TERMINATION_GRACE, ending).await.is_err() {
+        debug!(process = process.id().as_raw_pid(), "the local program has outlasted SIGTERM");
+    }
+    process.signal(Signal::KILL);
+}
+
+/// Reaps a program that has been killed, and then releases `_guards`.
+async fn reap(process: Process, _guards: (RunPermit, RunningGuard, watch::Receiver<bool>)) {
+    let id = process.id();
+    if let Err(error) = process.reap().await {
+        warn!(%error, process = id.as_raw_pid(), "cannot reap the local program");
+    }
+}
+
+/// Converts the wait status of a program into the caller's result.
+fn interpret_exit(
+    exit: io::Result<ProcessExit>,
+    output: Option<Buffer>,
+) -> Result<RunResult, LocalProgramError> {
+    let ProcessExit { status, cpu_time } = exit.map_err(LocalProgramError::ExitStatusLost)?;
+    // An exit code has eight bits. A program without an exit code was terminated by a signal.
+    match status.code().and_then(|code| u8::try_from(code).ok()) {
+        Some(status) => Ok(RunResult { status, output, cpu_time }),
+        None => Err(LocalProgramError::Signal { signal: status.signal().unwrap_or_default() }),
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use hearthdb_sys::is_running;
 use rustix::process::{Pid, test_kill_process};
 use tempfile::TempDir;
@@ -28,7 +29,9 @@ fn config(program: impl Into<PathBuf>, args: &[&str]) -> LocalProgramConfig {
         timeout: TIMEOUT,
         running_max: 4,
         queue_max: 4,
-        output_bytes_max: 1024,
+        queue_wait_max: TIMEOUT,
+        body_bytes_max: 1 << 20,
+        buffer_bytes_max: 2 << 20,
         memory_bytes_max: 1 << 30,
         files_max: 256,
         file_bytes_max: 1 << 20,
@@ -39,6 +42,18 @@ fn config(program: impl Into<PathBuf>, args: &[&str]) -> LocalProgramConfig {
 /// Returns a configuration that runs `script` in a shell.
 fn shell(script: &str) -> LocalProgramConfig {
     config("/bin/sh", &["-c", script])
+}
+
+/// Serves a request without input.
+async fn request(program: &LocalProgram) -> Result<ComputeResult<u8>, LocalProgramError> {
+    if let Some(result) = program.take_precomputed() {
+        return Ok(result);
+    }
+    let turn = match program.try_turn() {
+        Some(turn) => turn,
+        None => program.wait_for_turn().await?,
+    };
+    Ok(ComputeResult::live(turn.run("test".to_owned(), None).await?.status))
 }
 
 /// The program under test and its metrics.
@@ -55,17 +70,23 @@ impl Fixture {
     }
 
     async fn run_with_source(&self) -> Result<ComputeResult<u8>, LocalProgramError> {
-        tokio::time::timeout(TIMEOUT, self.program.run()).await.expect("the run timed out")
+        tokio::time::timeout(TIMEOUT, request(&self.program)).await.expect("the run timed out")
     }
 
     async fn run(&self) -> Result<u8, LocalProgramError> {
         self.run_with_source().await.map(|result| result.value)
     }
 
+    async fn run_with_input(&self, bytes: &[u8]) -> Result<RunResult, LocalProgramError> {
+        let mut input = self.program.input_buffer();
+        input.push(bytes)?;
+        self.program.wait_for_turn().await?.run("test".to_owned(), Some(input)).await
+    }
+
     /// Starts a request in its own task.
     fn spawn_run(&self) -> JoinHandle<Result<ComputeResult<u8>, LocalProgramError>> {
         let program = self.program.clone();
-        tokio::spawn(async move { program.run().await })
+        tokio::spawn(async move { request(&program).await })
     }
 
     /// Returns the value of a metric, named as in the Prometheus text format.
@@ -273,7 +294,7 @@ async fn simulated_timeout_kills_program_and_children() {
     let (script, config) = ForkingScript::new("wait");
     let timeout = Duration::from_secs(3600);
     let fixture = Fixture::new(LocalProgramConfig { timeout, ..config });
-    let run = tokio::time::timeout(timeout + TIMEOUT, fixture.program.run());
+    let run = tokio::time::timeout(timeout + TIMEOUT, request(&fixture.program));
     let (result, (leader, child)) = tokio::join!(run, async {
         let pids = script.pids().await;
         assert!(is_running(pids.0) && is_running(pids.1));
@@ -301,16 +322,87 @@ async fn leftover_process_is_killed_without_delaying_response() {
 }
 
 #[tokio::test]
-async fn dropping_future_kills_and_reaps() {
-    let (script, config) = ForkingScript::new("wait");
+async fn shutdown_sends_sigterm_and_then_sigkill() {
+    // The shell exits at SIGTERM. One child takes its time to clean up, and the other ignores it.
+    let children = "(trap '/bin/sleep 0.1; echo > cleaned; exit' TERM; echo > ready; \
+        /bin/sleep 300 & wait) & /bin/sh -c 'trap \"\" TERM; echo $$ > deaf; exec /bin/sleep 300' & wait";
+    let (script, config) = ForkingScript::new(children);
     let fixture = Fixture::new(config);
     let caller = fixture.spawn_run();
-    let (leader, child) = script.pids().await;
-    assert_eq!(fixture.metric("hearth_local_program_running"), 1);
-    caller.abort();
-    wait_until_dead(leader, child).await;
-    fixture.wait_idle().await;
-    assert_eq!(fixture.exit_count("cancelled"), 1);
+    let deaf = wait_for_pid(&script.0.path().join("deaf")).await;
+    wait_until("the trap is set", || script.0.path().join("ready").exists()).await;
+    fixture.program.shut_down().await;
+    assert_eq!(fixture.metric("hearth_local_program_running"), 0);
+    assert!(script.0.path().join("cleaned").exists());
+    wait_until("the other child is dead", || !is_running(deaf)).await;
+    assert_matches!(caller.await.unwrap(), Err(LocalProgramError::Interrupted));
+    assert_matches!(fixture.run().await, Err(LocalProgramError::Stopping));
+}
+
+#[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux: oom_score_adj")]
+async fn kernel_prefers_the_program_and_its_first_child_to_this_process() {
+    let score = |pid: &str| fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap();
+    let own = score("self");
+    let (script, config) = ForkingScript::new("wait");
+    let fixture = Fixture::new(config);
+    let _caller = fixture.spawn_run();
+    for pid in <[Pid; 2]>::from(script.pids().await) {
+        wait_until("it is marked", || score(&pid.as_raw_pid().to_string()) == "1000\n").await;
+    }
+    assert_eq!(score("self"), own);
+    fixture.program.shut_down().await;
+}
+
+#[tokio::test]
+async fn output_includes_what_a_child_writes_after_the_exit() {
+    let fixture = Fixture::new(shell("echo early; (/bin/sleep 0.1; echo late) & exit 4"));
+    // The program reads none of its input.
+    let result = fixture.run_with_input(&vec![0; 1 << 20]).await.unwrap();
+    assert_eq!((result.status, result.output.unwrap().as_ref()), (4, &b"early\nlate\n"[..]));
+}
+
+#[tokio::test]
+async fn inputs_and_outputs_share_bounded_memory() {
+    let fixture = Fixture::new(shell("read bytes; exec /usr/bin/head -c $bytes /dev/zero"));
+    let error = fixture.run_with_input(b"1048577\n").await.unwrap_err();
+    assert_matches!(error, LocalProgramError::OutputLimit { bytes_max: 1_048_576 });
+    let unread = fixture.run_with_input(b"1048576\n").await.unwrap();
+    let error = fixture.run_with_input(b"1\n").await.unwrap_err();
+    assert_matches!(error, LocalProgramError::InputMemory { .. });
+    drop(unread);
+    assert_eq!(fixture.run_with_input(b"1\n").await.unwrap().output.unwrap().as_ref(), [0]);
+}
+
+#[tokio::test]
+async fn queue_refuses_at_once_a_request_whose_turn_would_come_too_late() {
+    let config = LocalProgramConfig { running_max: 1, queue_max: 100, ..shell("") };
+    let queue = RunQueue::new(&config);
+    let running = queue.try_acquire().unwrap();
+    let mut requests = Vec::from_iter((0..5).map(|_| Box::pin(queue.acquire())));
+    assert!(requests.iter_mut().all(|request| request.now_or_never().is_none()));
+    // The first run time shows that only two can start within the limit.
+    queue.record_run(TIMEOUT * 3 / 4);
+    assert_matches!(
+        queue.acquire().now_or_never(),
+        Some(Err(LocalProgramError::Overloaded { .. }))
+    );
+    while requests.len() > 2 {
+        assert_matches!(requests.pop().unwrap().await, Err(LocalProgramError::Overloaded { .. }));
+    }
+    drop(running);
+    for request in requests {
+        assert!(request.await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn queue_refuses_a_request_that_has_waited_for_the_limit() {
+    let queue_wait_max = Duration::from_millis(10);
+    let queue = RunQueue::new(&LocalProgramConfig { running_max: 1, queue_wait_max, ..shell("") });
+    let _running = queue.try_acquire().unwrap();
+    let error = queue.acquire().await.unwrap_err().to_string();
+    assert!(error.contains("raise compute.local_program_running_max"), "{error}");
 }
 
 #[test]
@@ -336,12 +428,9 @@ async fn output_is_read_and_discarded() {
 
 #[tokio::test]
 async fn kills_program_that_exceeds_output_limit() {
-    let fixture = Fixture::new(shell(
-        "echo $$; while :; do echo 0123456789012345678901234567890123456789; done",
-    ));
+    let fixture = Fixture::new(shell("exec /bin/cat /dev/zero >&2"));
     let error = fixture.run().await.unwrap_err();
-    assert_matches!(error, LocalProgramError::OutputLimit { bytes } if bytes == 1024 * 1024,
-        "{error}");
+    assert_matches!(error, LocalProgramError::ErrorOutputLimit { .. }, "{error}");
     fixture.wait_idle().await;
     assert_eq!(fixture.exit_count("flood"), 1);
 }
@@ -379,7 +468,7 @@ async fn rejects_requests_beyond_limits() {
     let started = || fs::read_to_string(&runs).unwrap_or_default().len();
     wait_until("two programs are running", || started() == 2).await;
     let error = fixture.run().await.unwrap_err();
-    let LocalProgramError::Overloaded { retry_after } = error else { panic!("{error}") };
+    let LocalProgramError::Overloaded { retry_after, .. } = error else { panic!("{error}") };
     assert!(retry_after >= Duration::from_secs(1));
     assert_eq!(fixture.metric("hearth_local_program_running"), 2);
     assert_eq!(fixture.metric("hearth_local_program_waiting"), 3);

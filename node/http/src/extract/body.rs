@@ -1,6 +1,7 @@
 //! Receives request bodies within their limits, and parses JSON bodies.
 
 use std::borrow::Cow;
+use std::fmt::Display;
 
 use axum::body::{Body, Bytes};
 use axum::http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
@@ -28,6 +29,60 @@ pub struct ReceivedBody {
     pub reservation: Reservation,
 }
 
+/// A request body with a size limit. Its errors name `field`.
+pub struct LimitedBody<'a> {
+    field: &'a str,
+    body: Limited<Body>,
+    length: Option<usize>,
+    bytes_max: usize,
+}
+
+impl<'a> LimitedBody<'a> {
+    /// Fails with 413 if `Content-Length` exceeds `bytes_max`. Reads nothing.
+    pub fn new(
+        field: &'a str,
+        headers: &HeaderMap,
+        body: Body,
+        bytes_max: usize,
+    ) -> Result<Self, Problem> {
+        let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+        let body = Self { field, body: Limited::new(body, bytes_max), length, bytes_max };
+        match length {
+            Some(length) if length > bytes_max => Err(body.too_large(length)),
+            _ => Ok(body),
+        }
+    }
+
+    /// Returns the announced size in bytes, if there is one.
+    pub fn length(&self) -> Option<usize> {
+        self.length
+    }
+
+    /// Returns the next part of the body, or `None` at its end. Trailers are ignored.
+    ///
+    /// # Errors
+    /// Fails if the body is too large, too slow or broken.
+    pub async fn next_chunk(&mut self) -> Result<Option<Bytes>, Problem> {
+        let field = self.field;
+        let frame = self.body.frame().await.transpose().map_err(|error| match error {
+            error if error.is::<LengthLimitError>() => self.too_large("too many"),
+            error if is_caused_by::<BodyTimeout>(&*error) => {
+                Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
+            }
+            error => invalid_body(format!("{field}: {error}")),
+        })?;
+        Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+    }
+
+    fn too_large(&self, bytes: impl Display) -> Problem {
+        let Self { field, bytes_max, .. } = self;
+        Problem::new(
+            Code::BodyTooLarge,
+            format!("{field}: {bytes} bytes; the limit is {bytes_max}"),
+        )
+    }
+}
+
 /// Receives the complete body of a write, reading at most `bytes_max` bytes. The body is not read
 /// at all if the write cannot currently be admitted.
 pub async fn receive(
@@ -37,35 +92,11 @@ pub async fn receive(
     body: Body,
     bytes_max: usize,
 ) -> Result<ReceivedBody, Problem> {
-    let too_large = |bytes: &str| {
-        Problem::new(
-            Code::BodyTooLarge,
-            format!("{field}: {bytes} bytes; the limit is {bytes_max}"),
-        )
-    };
-    let content_length =
-        headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
-    if let Some(content_length) =
-        content_length.filter(|content_length| *content_length > bytes_max as u64)
-    {
-        return Err(too_large(&content_length.to_string()));
-    }
+    let mut body = LimitedBody::new(field, headers, body, bytes_max)?;
     caller.store().await?.precheck_write()?;
     let mut reservation = caller.reserve_body().await?;
-    let mut body = Limited::new(body, bytes_max);
     let mut chunks = ChunkBuffer::default();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| match error {
-            error if error.is::<LengthLimitError>() => too_large("too many"),
-            error if is_caused_by::<BodyTimeout>(&*error) => {
-                Problem::new(Code::ClientTimeout, format!("{field}: {error} (http.body_timeout)"))
-            }
-            error => invalid_body(format!("{field}: {error}")),
-        })?;
-        // Ignore trailers.
-        let Ok(data) = frame.into_data() else {
-            continue;
-        };
+    while let Some(data) = body.next_chunk().await? {
         caller.grow(&mut reservation, data.len() * BODY_COPIES).await?;
         chunks.push(data);
     }

@@ -18,6 +18,7 @@ use std::time::Instant;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Uri};
+use hearthdb_server::connections::connection::Connection;
 use hearthdb_server::transactions::scheduler::Scheduler;
 
 /// Input that is rejected unless the endpoint declares it.
@@ -43,6 +44,13 @@ pub struct RequestHead {
     pub sent_at: Instant,
     /// Set while any key is busy, because a write may then have to wait for its turn.
     pub scheduler: Option<Arc<Scheduler>>,
+}
+
+/// Extension of a request that runs a program, which may wait in a queue and outlive its client.
+#[derive(Clone)]
+pub struct RequestOrigin {
+    pub request_id: String,
+    pub connection: Arc<Connection>,
 }
 
 /// Request extension with the earliest possible send time. Present if the request may have waited

@@ -198,6 +198,11 @@ impl Connection {
         self.is_long_poll.store(true, Ordering::Relaxed);
     }
 
+    /// Undoes [`Connection::cancel_on_disconnect`].
+    pub fn continue_on_disconnect(&self) {
+        self.is_long_poll.store(false, Ordering::Relaxed);
+    }
+
     /// Keeps the kernel from buffering results that newer ones would replace, from the next write on.
     pub fn limit_unsent_data(&self) {
         self.needs_unsent_limit.store(true, Ordering::Relaxed);
