@@ -265,6 +265,36 @@ class Outcomes(Case):
         options = {"timeout": TIMEOUT_SECONDS, "attempt_timeout": TIMEOUT_SECONDS, **options}
         return self.enterContext(hearth.Client(f"{sandbox.host}:{server.server_port}", **options))
 
+    def test_program_moves_to_a_free_node_and_never_runs_twice(self):
+        seen, replies = [], iter([409, 200, 409, 409, 200, None])
+
+        class Handler(http.server.BaseHTTPRequestHandler):
+            def do_POST(self):
+                status, body = next(replies), self.rfile.read(int(self.headers["Content-Length"]))
+                seen.append(self.headers["Hearth-Queue"])
+                if status:
+                    self.send_response_only(status)
+                    self.send_header("Content-Type", "application/problem+json")
+                    self.send_header("Hearth-Exit-Status", "3")
+                    self.send_header("Hearth-Request-Id", "id")
+                    self.end_headers()
+                    self.wfile.write(body if status == 200 else json.dumps({
+                        "code": "program_busy", "detail": "", "outcome": "not_applied",
+                        "retryable": True}).encode())
+
+        endpoints = []
+        for _ in range(2):
+            server = self.enterContext(http.server.HTTPServer((sandbox.host, 0), Handler))
+            background(lambda server=server: server.serve_forever(0.01))
+            self.addCleanup(server.shutdown)
+            endpoints.append(f"{sandbox.host}:{server.server_port}")
+        with connect(endpoints) as own:
+            for _ in range(2):
+                self.assertEqual(own.local_program(b"\xff"), hearth.ProgramOutput(3, b"\xff", "id"))
+            self.assertRaises(hearth.OutcomeUnknown, own.local_program, "lost")
+        self.assertEqual(seen, ["false", "false", "false", "false", "true", "false"])
+        self.assertLess(client.local_program().exit_status, 100)
+
     def test_lost_response_is_applied_once(self):
         self.proxy("drop", "no_leader", "forward", user="u", password="p").add_age("once", 1)
         self.assertEqual(client.ages("once"), [1])

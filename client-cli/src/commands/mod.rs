@@ -37,6 +37,9 @@ pub mod token;
 /// new leader. A change can still be applied after the client has timed out.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Default timeout for the local program, which by default may wait for 10 s and run for 10 s.
+const LOCAL_PROGRAM_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Command-line client for a Hearth cluster
 #[derive(Debug, Parser)]
 #[command(name = "hearth", version, max_term_width = 100)]
@@ -113,7 +116,7 @@ pub enum Command {
     Queue(queue::Queue),
     /// Compute the sum of 100,000 random numbers on a node
     Cpu(cpu::Cpu),
-    /// Run a node's local program and print its exit code
+    /// Run a node's local program and print its exit code, or its output
     LocalProgram(local_program::LocalProgram),
     /// Save, inspect and restore backups, and export data from them
     #[command(subcommand)]
@@ -143,6 +146,9 @@ pub async fn run(cli: Cli, output: &mut Output<'_>) -> Result<(), Failure> {
     let mut connection = cli.connection;
     if matches!(&cli.command, Command::Cluster(command) if command.is_write()) {
         connection.timeout.get_or_insert(MEMBERSHIP_CHANGE_TIMEOUT);
+    }
+    if matches!(&cli.command, Command::LocalProgram(_)) {
+        connection.timeout.get_or_insert(LOCAL_PROGRAM_TIMEOUT);
     }
     connection.no_discovery |= cli.command.addresses_nodes();
     // Create a client only for commands that need one, so that the others work without a reachable

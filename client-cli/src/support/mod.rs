@@ -9,6 +9,7 @@ pub(crate) mod credentials;
 pub(crate) mod duration;
 pub mod failure;
 pub(crate) mod import;
+pub(crate) mod input;
 pub(crate) mod locked_command;
 pub(crate) mod next_command;
 pub mod output;

@@ -6,9 +6,10 @@ from ._errors import (
     CertificateError, Compacted, HearthError, Lost, OutcomeUnknown, Rejected, Unavailable,
 )
 from ._session import Lock, Session
-from ._types import Entry, Event, Listing, OpResult, TxnResult
+from ._types import Entry, Event, Listing, OpResult, ProgramOutput, TxnResult
 
 __all__ = [
     "CertificateError", "Client", "Compacted", "Entry", "Event", "HearthError", "Listing", "Lock",
-    "Lost", "OpResult", "OutcomeUnknown", "Rejected", "Session", "TxnResult", "Unavailable", "op",
+    "Lost", "OpResult", "OutcomeUnknown", "ProgramOutput", "Rejected", "Session", "TxnResult",
+    "Unavailable", "op",
 ]

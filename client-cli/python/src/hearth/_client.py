@@ -16,8 +16,8 @@ from ._errors import HearthError, Rejected, Unavailable
 from ._session import Lock, Session
 from ._transport import Transport, log
 from ._types import (
-    Entry, Event, Json, Listing, OpResult, TxnResult, duration, parse_entry, parse_key, present,
-    segment, timestamp, to_bytes,
+    Entry, Event, Json, Listing, OpResult, ProgramOutput, TxnResult, duration, parse_entry,
+    parse_key, present, segment, timestamp, to_bytes,
 )
 
 File = str | os.PathLike[str]
@@ -127,6 +127,21 @@ class Client(contextlib.AbstractContextManager["Client"]):
     def delete_ages(self, name: str, *, fence: Lock | None = None,
                     idempotency_key: str | None = None) -> None:
         self._write("DELETE", f"/age/{segment(name)}", fence, idempotency_key)
+
+    def local_program(self, input: bytes | str | None = None) -> ProgramOutput:
+        """Runs the local program once, on a node with a free run if there is one.
+
+        With `input`, the nodes need compute.local_program_post, and the result has the output.
+        """
+        response = self._transport.send(
+            "GET" if input is None else "POST", "/local_program", is_program=True,
+            attempt_timeout=self._transport.timeout,
+            content=None if input is None else to_bytes(input))
+        request_id = response.headers["Hearth-Request-Id"]
+        if input is None:
+            return ProgramOutput(response.json(), b"", request_id)
+        return ProgramOutput(int(response.headers["Hearth-Exit-Status"]), response.content,
+                             request_id)
 
     def list(self, prefix: str = "", *, revision: int | None = None,
              at: datetime | None = None) -> Listing:

@@ -137,16 +137,17 @@ class Transport:
 
     def send(self, method: str, path: str, headers: dict[str, str] | None = None, *,
              timeout: float | None = None, attempt_timeout: float | None = None, wait: float = 0,
-             stream: contextlib.ExitStack | None = None,
+             stream: contextlib.ExitStack | None = None, is_program: bool = False,
              meanwhile: Callable[[], None] = lambda: None, **options: Any) -> httpx.Response:
         """Returns the first successful response. The request must be safe to repeat.
 
         The node may hold the request for `wait`, which extends both timeouts. With `stream`, the
         caller reads the body, and the response stays open until that stack exits. `meanwhile`
-        runs before each wait for the node.
+        runs before each wait for the node. With `is_program`, the request is never repeated if it
+        may have run, and waits in a queue only after every node has been tried without.
         """
         headers = self._headers | (headers or {})
-        is_write, uncertain = "Idempotency-Key" in headers, False
+        is_write, uncertain = is_program or "Idempotency-Key" in headers, False
         timeout = self.timeout if timeout is None else timeout
         started, backoff = now(), 0.02
         deadline = started + wait + timeout
@@ -175,6 +176,10 @@ class Transport:
         while True:
             untried = untried or [*self._rank]
             url, retry_after = min(untried, key=self._rank.__getitem__), 0
+            may_queue = len(self._rank) in (1, len(failures))
+            if is_program:
+                headers["Hearth-Queue"] = "true" if may_queue else "false"
+                url = random.choice(untried) if may_queue else url
             untried.remove(url)
             limit = wait + (attempt_timeout or self.attempt_timeout) * patience[url]
             if timeout:
@@ -240,6 +245,10 @@ class Transport:
                     failures = {url: failures[url]}
                     break
                 self._rank[url], earlier[url] = (False, now()), f"{failures[url]}, then "
+            if is_program and uncertain:
+                break
+            if is_program and (untried or not may_queue) and now() < deadline:
+                continue  # One node's overload says nothing about the next.
             pause = retry_after + random.uniform(backoff / 2, backoff)
             backoff = min(backoff * 2, 0.5)
             if now() + pause >= deadline or self.closed:

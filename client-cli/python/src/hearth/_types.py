@@ -47,6 +47,15 @@ class Event:
 
 
 @dataclass(frozen=True)
+class ProgramOutput:
+    """The result of the local program. `hearth logs --request-id` shows its error output."""
+
+    exit_status: int
+    stdout: bytes
+    request_id: str
+
+
+@dataclass(frozen=True)
 class OpResult:
     """The result of a transaction's operation. Other operations' fields are None.
 

@@ -14,7 +14,6 @@ pub mod get;
 pub mod history;
 pub mod hold;
 pub mod import;
-mod input;
 pub mod list;
 pub mod put;
 pub mod revert;

@@ -9,10 +9,10 @@ use hearth_client::error::{Code, Error};
 use hearth_client::kv;
 use hearth_client::kv::Condition;
 
-use super::input::read_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs, if_match};
 use crate::support::duration;
 use crate::support::failure::Failure;
+use crate::support::input::read_input;
 use crate::support::output::Output;
 
 /// Sets a key to a value.

@@ -7,9 +7,9 @@ use hearth_client::txn;
 use hearth_client::txn::{TxnOpResult, TxnResponse};
 
 use super::format::preview_value;
-use super::input::read_text_input;
 use crate::support::arguments::{FenceArgs, IdempotencyArgs};
 use crate::support::failure::Failure;
+use crate::support::input::read_text_input;
 use crate::support::output::{Format, Output};
 
 /// Applies several operations atomically: those in `then` if all conditions in `if` hold, otherwise

@@ -89,7 +89,7 @@ pub struct ConnectionArgs {
     #[arg(skip)]
     pub(crate) password: Option<Sensitive>,
     /// Total timeout for a request across all endpoints, e.g. 500ms, 10s or 2m [default: 10s; 30s
-    /// for membership changes]
+    /// for membership changes and local-program]
     #[arg(
         long,
         global = true,

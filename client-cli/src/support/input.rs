@@ -13,7 +13,7 @@ use crate::support::failure::Failure;
 const INPUT_BYTES_MAX: u64 = 64 << 20;
 
 /// Reads a file, or stdin for `-`. Blocking is fine because nothing else runs concurrently.
-pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
     if path.as_os_str() == "-" {
         return read_bounded(io::stdin(), "stdin");
     }
@@ -23,7 +23,7 @@ pub(super) fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
 }
 
 /// Like [`read_input`], for text.
-pub(super) fn read_text_input(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read_text_input(path: &Path) -> Result<String, Failure> {
     let name = if path.as_os_str() == "-" { Path::new("stdin") } else { path };
     read_text(&read_input(path)?[..], u64::MAX).map_err(|error| Failure::file("read", name, error))
 }
