@@ -154,8 +154,7 @@ services:
       HEARTH_NO_JOBS: 'false'
     volumes: [*backups, *lock]
 
-  # Nodes without data or membership. While any is running, the load balancer sends them all compute
-  # requests.
+  # Nodes without data or membership. They share the compute requests with the members.
   compute:
     <<: *node
     scale: 0

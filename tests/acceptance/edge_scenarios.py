@@ -89,6 +89,7 @@ def new_node(sandbox, number, http_port, etcd_port, peer_port):
         "--compute-local-program-args=-c", f"--compute-local-program-args={PROGRAM}",
         f"--compute-local-program-args={name}",
         "--compute-local-program-working-dir", sandbox.directory,
+        "--compute-local-program-running-max", "1",
         "--log-format", "json", "--log-level", "warn,hearthdb_server::http=debug",
         # The nodes and the load may share two CPUs. A long timeout avoids spurious elections.
         "--raft-election-timeout-max", "1500ms",
@@ -473,6 +474,31 @@ def check_program_runs_once(sandbox, balancer, nodes):
     sandbox.passed("the local program is not retried on another node if its node is killed")
 
 
+def check_abandoned_call(sandbox, balancer, nodes):
+    runs, hold = sandbox.directory / "runs", sandbox.directory / "hold"
+    hold.touch()
+    runs.write_text("")
+
+    def waiting():
+        connections = (http.client.HTTPConnection(node.http, timeout=30) for node in nodes)
+        pages = (it.request("GET", "/metrics") or it.getresponse().read() for it in connections)
+        return sum(int(re.search(rb"\nhearth_local_program_waiting\S* (\d+)", it)[1]) for it in pages)
+
+    calls = [socket.create_connection(("127.0.0.1", balancer.port)) for _ in range(2 * len(nodes))]
+    for call in calls:
+        call.sendall(b"GET /local_program HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    wait_until("one queued call on each node", lambda: waiting() == len(nodes))
+    for call in calls:
+        call.close()
+    closed = time.monotonic()
+    wait_until("empty queues", lambda: waiting() == 0)
+    ensure(time.monotonic() - closed < 8, "the calls left the queues only at their time limit")
+    hold.unlink()
+    started = sorted(runs.read_text().split())
+    ensure(started == [node.name for node in nodes], f"the program ran on {started}")
+    sandbox.passed("calls of the local program are spread evenly, and leave the queue with their client")
+
+
 def check_compute_only(sandbox, balancer, client, members):
     """Starts with all members down."""
     port = members[0].http.split(":")[1]
@@ -480,6 +506,8 @@ def check_compute_only(sandbox, balancer, client, members):
         "compute", beside_hearthd("hearthd"), "--compute-only", "--no-auth",
         f"--http-listen={COMPUTE_HOST}:{port}", "--name=compute",
         f"--join={','.join(node.peer for node in members)}",
+        "--compute-local-program-path=/bin/sh", "--compute-local-program-args=-c",
+        "--compute-local-program-args=true",
     )  # fmt: skip
 
     def await_status(status):
@@ -498,11 +526,14 @@ def check_compute_only(sandbox, balancer, client, members):
         for command in commands:
             run(*balancer.etcdctl("--command-timeout=30s", *command.split()))
         await_status(status)
+        for path in "/cpu", "/local_program":
+            everyone = {"compute", *(node.name for node in members)}
+            wait_until(f"every node to serve {path}", lambda: serving_nodes(client, path) == everyone)
         for node in members:
             node.kill()
         wait_until("the members to leave HAProxy", lambda: balancer.servers_up("etcd_ready") == 0)
         await_status(status)
-    sandbox.passed("a compute-only node follows the cluster's policy, and keeps it without members")
+    sandbox.passed("a compute-only node shares the work, and keeps the policy without members")
 
 
 def leader_gauges(node):
@@ -591,6 +622,7 @@ def check(sandbox):
                 lambda: node.is_ready() and balancer.servers_up("ready") == 5,
             )
     load.expect(sandbox, "rolling restart, with three nodes temporarily removed from DNS")
+    check_abandoned_call(sandbox, balancer, nodes)
     check_program_runs_once(sandbox, balancer, nodes)
     check_frozen_node(sandbox, balancer, client, nodes)
 
