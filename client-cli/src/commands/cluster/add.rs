@@ -93,6 +93,11 @@ pub(super) async fn reserve_member(
     // The member ID is already reserved, so a failure of this request must not be reported as a
     // failure of the change.
     let cluster = client.cluster().await;
+    match cluster.as_ref().ok().and_then(super::program::advice) {
+        Some(advice) if output.format == Format::Table => output.line(&advice)?,
+        Some(advice) => output.note(&advice),
+        None => {}
+    }
     match &cluster {
         Err(error) => {
             output.note(&format!(

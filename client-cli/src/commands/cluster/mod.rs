@@ -13,6 +13,7 @@ pub mod add;
 pub mod bootstrap;
 mod change;
 pub mod demote;
+mod program;
 pub mod promote;
 pub mod recover;
 pub mod remove;
