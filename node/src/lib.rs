@@ -2,6 +2,7 @@
 //! service that it replaces. They are in [`endpoints`].
 
 mod allocator;
+mod cluster_program;
 pub mod endpoints;
 mod settings;
 
@@ -61,8 +62,13 @@ fn start_endpoints(
     let program = LocalProgram::new(settings.local_program()?, context.registry(), &metrics)?;
     let program = slot.get_or_init(|| program);
     let mut endpoints = endpoints::age::endpoints();
-    endpoints.push(endpoints::cpu::endpoint(Cpu::new(&settings.cpu(), &metrics)?, context));
+    endpoints.push(endpoints::cpu::endpoint(Cpu::new(&settings.cpu(), &metrics)?, context.clone()));
     endpoints.extend(endpoints::local_program::endpoints(program, settings.post_bytes_max()));
+    cluster_program::start(
+        settings.compute_local_program_path.as_deref(),
+        &context,
+        &mut endpoints,
+    );
     Ok(endpoints)
 }
 

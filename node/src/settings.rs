@@ -43,7 +43,7 @@ pub struct ComputeSettings {
     /// Absolute path of the program that /local_program runs [default: the bundled
     /// very_important_value]
     #[arg(long, value_name = "FILE")]
-    compute_local_program_path: Option<PathBuf>,
+    pub(crate) compute_local_program_path: Option<PathBuf>,
     /// Argument for the local program. Repeat the flag for each argument. In the environment
     /// variable, use a comma-separated list or a TOML array
     #[arg(long, value_name = "ARG", allow_hyphen_values = true)]

@@ -21,6 +21,7 @@ mod logs;
 mod metrics;
 mod openapi;
 mod protocol;
+mod service;
 mod settings;
 mod shipped_examples;
 mod slow_clients;
