@@ -374,6 +374,10 @@ pub(super) struct BulkPage {
 }
 
 impl BulkPage {
+    pub(super) fn is_in_job(&self) -> bool {
+        self.scope.job.is_some()
+    }
+
     pub(super) fn progress(&self) -> Progress {
         Progress { is_bulk: !self.is_whole, ..Progress::start() }
     }

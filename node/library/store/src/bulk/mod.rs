@@ -320,8 +320,9 @@ where
         }
         match result.and_then(|()| tx.write_count()) {
             Ok(_) => {}
-            // An insert ends a second call here, before that has changed this row or a later one.
-            Err(error) if error.code() == Code::Duplicate => break,
+            // An insert ends a second call here, before that has changed this row or a later one. A job's
+            // next attempt would never get further.
+            Err(error) if error.code() == Code::Duplicate && !page.is_in_job() => break,
             Err(error) if error.is_retryable() || change::is_limit(&error) => return Err(error),
             Err(error) => return Ok(Some(format!("fail at {key:?} ({error})"))),
         }

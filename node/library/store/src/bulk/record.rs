@@ -82,7 +82,7 @@ impl Step {
         }
         Err(refusal(format!(
             "once({:?}): an earlier attempt of this job gave that name to another list or method. Use \
-             the same in each attempt, with bounds from the payload or `job.scheduled_at()`",
+             the same in each attempt, with bounds from the payload or a schedule's `job.scheduled_at()`",
             self.name
         )))
     }

@@ -136,6 +136,23 @@ async fn each_call_continues_where_it_has_stopped() {
 }
 
 #[tokio::test]
+async fn a_call_that_inserts_needs_a_name() {
+    async fn handler(job: Job) -> Result<()> {
+        let accounts = job.store().list(ACCOUNTS);
+        let visited = accounts.for_each(async |tx, id, account| {
+            tx.insert(RESULTS.key(id), &account.cents);
+            Ok(())
+        });
+        visited.await.map(drop)
+    }
+    let cluster = start(1, app("1", WORK, handler), &[]).await;
+    let store = fill_and_enqueue(&cluster, 3).await;
+    let (_, error) = failure(&store).await.unwrap();
+    assert!(error.contains("once("), "{error}");
+    assert_eq!(results(&store).await, [0; 0]);
+}
+
+#[tokio::test]
 async fn rows_that_move_within_the_index_are_visited_once() {
     async fn handler(job: Job) -> Result<()> {
         let store = job.store();
