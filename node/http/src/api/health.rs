@@ -20,6 +20,9 @@ errors!(HealthErrors: InvalidParameter);
 
 const HISTORY_WARNING: &str =
     "[!]history failed: this node cannot read some past changes. See `hearth status`\n";
+/// `cluster/haproxy.cfg` sends no call of the local program to a node that reports this.
+const PROGRAM_WARNING: &str =
+    "[!]program failed: this node lacks the cluster's local program. See `hearth status`\n";
 
 #[cfg(test)]
 #[derive(utoipa::IntoParams)]
@@ -114,7 +117,10 @@ pub async fn ready(State(node): State<Arc<NodeState>>, uri: Uri) -> Result<Respo
     checks.retain(|(name, _)| !excluded.contains(name));
     // If no member has a change, all are damaged, and they must still serve the current data.
     let is_damaged = node.store.get().is_some_and(|store| store.is_history_damaged());
-    Ok(health_response(is_verbose, &checks, if is_damaged { HISTORY_WARNING } else { "" }))
+    let lacks_program = node.hosted.program.get().is_some_and(|report| report().1.is_some());
+    let warnings = [(is_damaged, HISTORY_WARNING), (lacks_program, PROGRAM_WARNING)];
+    let warnings = String::from_iter(warnings.iter().filter(|it| it.0).map(|it| it.1));
+    Ok(health_response(is_verbose, &checks, &warnings))
 }
 
 fn is_verbose(params: &Parameters) -> Result<bool, Problem> {
