@@ -81,18 +81,23 @@ async fn post(
     reject_query(&head.uri)?;
     let may_queue = may_queue(&head.headers)?;
     let mut body = LimitedBody::new("body", &head.headers, body, bytes_max)?;
-    let mut input = program.input_buffer();
-    let mut room = input.reserve(body.length().unwrap_or_default());
+    // Only a check, so that a slow upload holds no more memory than it has sent.
+    let mut input =
+        check_memory(&program, body.length().unwrap_or_default()).map(|()| program.input_buffer());
+    if !may_queue && program.try_turn().is_none() {
+        input = Err(busy());
+    }
     // Many clients read no response until they have sent the body, so a refused one is read too. With
     // `Expect`, the client has not begun.
-    let is_withheld = room.is_err() && head.headers.contains_key(EXPECT);
+    let is_withheld = input.is_err() && head.headers.contains_key(EXPECT);
     while !is_withheld && let Some(chunk) = body.next_chunk().await? {
-        room = room.and_then(|()| input.push(&chunk));
-        if room.is_err() {
-            input = program.input_buffer();
+        if let Ok(buffer) = &mut input
+            && let Err(exhausted) = buffer.push(&chunk)
+        {
+            input = Err(to_problem(exhausted.into()));
         }
     }
-    room.map_err(|exhausted| to_problem(exhausted.into()))?;
+    let input = input?;
     let RunResult { status, output, .. } = run(&program, origin, may_queue, Some(input)).await?;
     let headers = [
         (HEARTH_EXIT_STATUS, HeaderValue::from(u16::from(status))),
@@ -121,10 +126,7 @@ async fn run(
     let RequestOrigin { request_id, connection } = origin;
     let turn = match program.try_turn() {
         Some(turn) => turn,
-        None if !may_queue => {
-            let detail = "no run is free, and Hearth-Queue is false. Use another node, or omit it";
-            return Err(Problem::new(Code::ProgramBusy, detail));
-        }
+        None if !may_queue => return Err(busy()),
         None => {
             let stopping = async {
                 while !connection.server.node.is_stopping() {
@@ -142,7 +144,20 @@ async fn run(
             turn.map_err(to_problem)?
         }
     };
+    if input.is_some() {
+        // Responses may have taken the memory for the output during the wait.
+        check_memory(program, 0)?;
+    }
     turn.run(request_id, input).await.map_err(to_problem)
+}
+
+/// Fails with 429 unless an input of `bytes` fits into the memory now.
+fn check_memory(program: &LocalProgram, bytes: usize) -> Result<()> {
+    program.input_buffer().check(bytes).map_err(|exhausted| to_problem(exhausted.into()))
+}
+
+fn busy() -> Problem {
+    Problem::new(Code::ProgramBusy, "every run of the local program is in use. Use another node")
 }
 
 fn to_problem(error: LocalProgramError) -> Problem {
@@ -151,9 +166,7 @@ fn to_problem(error: LocalProgramError) -> Problem {
         LocalProgramError::Overloaded { retry_after, .. } => problem(Code::Overloaded)
             .with_limit(Limit::ProgramsWaiting)
             .with_retry_after(retry_after),
-        LocalProgramError::InputMemory { .. } => {
-            problem(Code::Overloaded).with_limit(Limit::ProgramsWaiting)
-        }
+        LocalProgramError::InputMemory { .. } => problem(Code::Overloaded),
         LocalProgramError::Stopping => problem(Code::NoLeader),
         LocalProgramError::ExecutableNotFound { .. }
         | LocalProgramError::NotExecutable { .. }

@@ -48,7 +48,7 @@ fn client_recognizes_a_request_that_the_node_does_not_know() {
 /// The routes come from the OpenAPI document, so a new route is covered automatically.
 #[test]
 fn every_route_rejects_input_that_it_does_not_declare() {
-    let node = TestNode::start_ready(&[TOKENS_FLAG]);
+    let node = TestNode::start_ready(&[TOKENS_FLAG, "--compute-local-program-post"]);
     let document = json_of(&node, "GET /openapi.json");
     let parameter = regex::Regex::new(r"\{\w+}").unwrap();
     let (admin, mut routes) = (bearer(&token('3')), 0);

@@ -80,6 +80,25 @@ fn post_passes_any_bytes_through_the_program() {
 }
 
 #[test]
+fn announced_input_takes_no_memory_and_a_busy_node_refuses_it_unread() {
+    let script = ScriptNode::start(BLOCKING, &[POST, ONE_RUN]);
+    let announce = |headers: &str| {
+        let head = format!("POST /local_program HTTP/1.1\r\nhost: x\r\n{headers}");
+        let head = head + "expect: 100-continue\r\ncontent-length: 16000000\r\n\r\n";
+        let mut stream = script.node.send(head);
+        (raw::parse_status(&raw::read_until(&mut stream, "\r\n").unwrap()).unwrap(), stream)
+    };
+    // More than the largest budget.
+    let uploads = Vec::from_iter((0..40).map(|_| announce("")));
+    assert!(uploads.iter().all(|(status, _)| *status == 100));
+    let _running = script.send("POST", "input");
+    script.await_lines("started", 1);
+    assert_eq!(announce("hearth-queue: false\r\n").0, 409);
+    script.release();
+    script.await_lines("ended", 1);
+}
+
+#[test]
 fn disconnect_removes_a_queued_request_but_not_a_started_run() {
     let script = ScriptNode::start(BLOCKING, &[POST, ONE_RUN]);
     let node = &script.node;
@@ -104,9 +123,10 @@ fn client_prefers_a_node_with_a_free_run_and_queues_if_none_has() {
     let request_timeout = crate::fixture::WAIT_TIMEOUT;
     let options = Options { request_timeout, discovery_interval: None, ..Options::default() };
     let client = Client::new(endpoints, options).unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     let call = || {
         let client = client.clone();
-        std::thread::spawn(move || block_on(client.local_program_with_input("input")).unwrap())
+        runtime.spawn(async move { client.local_program_with_input("input").await.unwrap() })
     };
     let _first = scripts[0].send("GET", "");
     scripts[0].await_lines("started", 1);
@@ -116,7 +136,7 @@ fn client_prefers_a_node_with_a_free_run_and_queues_if_none_has() {
     let is_queued = |it: &ScriptNode| it.node.metrics().contains("hearth_local_program_waiting 1");
     scripts[0].node.wait_until("a queued request", || scripts.iter().any(is_queued));
     scripts.iter().for_each(ScriptNode::release);
-    assert_eq!([second, third].map(|call| call.join().unwrap().exit_status), [0, 0]);
+    assert_eq!([second, third].map(|call| runtime.block_on(call).unwrap().exit_status), [0, 0]);
     assert_eq!(scripts[0].lines("started") + scripts[1].lines("started"), 3);
 }
 

@@ -19,8 +19,6 @@ pub(super) struct BufferBudget {
 #[derive(Debug)]
 pub struct Buffer {
     bytes: Vec<u8>,
-    /// At least the length of `bytes`.
-    reserved_bytes: usize,
     /// The usage of the budget up to which this buffer may grow.
     usage_max: usize,
     budget: Arc<BufferBudget>,
@@ -46,31 +44,32 @@ impl BufferBudget {
     }
 
     fn buffer(self: &Arc<Self>, usage_max: usize) -> Buffer {
-        Buffer { bytes: Vec::new(), reserved_bytes: 0, usage_max, budget: Arc::clone(self) }
+        Buffer { bytes: Vec::new(), usage_max, budget: Arc::clone(self) }
     }
 }
 
 impl Buffer {
-    /// Makes room for `bytes` more.
-    pub fn reserve(&mut self, bytes: usize) -> Result<(), BudgetExhausted> {
-        let missing = (self.bytes.len() + bytes).saturating_sub(self.reserved_bytes);
-        let add = |used: usize| Some(used + missing).filter(|used| *used <= self.usage_max);
-        self.budget
-            .used_bytes
-            .try_update(Ordering::Relaxed, Ordering::Relaxed, add)
-            .map_err(|_| BudgetExhausted { bytes_max: self.usage_max })?;
-        self.reserved_bytes += missing;
-        self.bytes.reserve(bytes);
+    /// Fails unless `bytes` more would fit now.
+    pub fn check(&self, bytes: usize) -> Result<(), BudgetExhausted> {
+        let used_bytes = self.budget.used_bytes.load(Ordering::Relaxed);
+        self.usage_with(used_bytes, bytes).map(drop).ok_or_else(|| self.exhausted())
+    }
+
+    /// Appends `chunk`, if it fits.
+    pub fn push(&mut self, chunk: &[u8]) -> Result<(), BudgetExhausted> {
+        let add = |used_bytes| self.usage_with(used_bytes, chunk.len());
+        let added = self.budget.used_bytes.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        added.map_err(|_| self.exhausted())?;
+        self.bytes.extend_from_slice(chunk);
         Ok(())
     }
 
-    /// Appends `chunk`, which always succeeds within the room that has been reserved.
-    pub fn push(&mut self, chunk: &[u8]) -> Result<(), BudgetExhausted> {
-        if self.bytes.len() + chunk.len() > self.reserved_bytes {
-            self.reserve(chunk.len())?;
-        }
-        self.bytes.extend_from_slice(chunk);
-        Ok(())
+    fn usage_with(&self, used_bytes: usize, more_bytes: usize) -> Option<usize> {
+        Some(used_bytes + more_bytes).filter(|bytes| *bytes <= self.usage_max)
+    }
+
+    fn exhausted(&self) -> BudgetExhausted {
+        BudgetExhausted { bytes_max: self.usage_max }
     }
 }
 
@@ -82,7 +81,7 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        self.budget.used_bytes.fetch_sub(self.reserved_bytes, Ordering::Relaxed);
+        self.budget.used_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
 }
 

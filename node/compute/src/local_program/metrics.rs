@@ -39,7 +39,7 @@ impl Outcome {
         Self::ExitStatusLost,
     ];
 
-    /// Returns the outcome of a run that started and then failed with `error`.
+    /// Returns the outcome of a request that was refused, or whose run started and then failed, with `error`.
     pub(super) fn of_error(error: &LocalProgramError) -> Self {
         match error {
             LocalProgramError::Signal { .. } => Self::Signal,
@@ -47,7 +47,8 @@ impl Outcome {
             LocalProgramError::OutputLimit { .. }
             | LocalProgramError::OutputMemory { .. }
             | LocalProgramError::ErrorOutputLimit { .. } => Self::OutputLimit,
-            LocalProgramError::Interrupted => Self::Cancelled,
+            LocalProgramError::Overloaded { .. } => Self::Overloaded,
+            LocalProgramError::Interrupted | LocalProgramError::Stopping => Self::Cancelled,
             _ => Self::ExitStatusLost,
         }
     }
@@ -120,9 +121,9 @@ impl Metrics {
         self.duration_seconds.observe(elapsed.as_secs_f64());
     }
 
-    /// Returns the number of running programs and queued requests.
-    pub(super) fn requests(&self) -> usize {
-        usize::try_from(self.running.get() + self.waiting.get()).unwrap_or_default()
+    /// Returns the number of running programs.
+    pub(super) fn running(&self) -> usize {
+        usize::try_from(self.running.get()).unwrap_or_default()
     }
 
     /// Counts a running program until the guard is dropped.

@@ -133,7 +133,8 @@ impl LocalProgram {
         let waiting = shared.metrics.track_queued();
         let permit = shared.queue.acquire().await;
         waiting.mark_dequeued();
-        let permit = permit.inspect_err(|_| shared.metrics.record_outcome(Outcome::Overloaded))?;
+        let permit =
+            permit.inspect_err(|error| shared.metrics.record_outcome(Outcome::of_error(error)))?;
         Ok(Turn { shared, permit })
     }
 

@@ -34,13 +34,13 @@ pub(super) const TERMINATION_GRACE: Duration = Duration::from_secs(2);
 /// shares the node's memory, which the kernel would kill together with it.
 const OOM_MARK_DELAY: Duration = Duration::from_millis(10);
 
-/// Returns the niceness, relative to this process, of the program for the last of `requests`.
+/// Returns the niceness, relative to this process, of the program that is the last of `running`.
 ///
 /// The first program on each core has the normal priority. Three levels halve the scheduling weight
 /// (sched(7)), so each doubling of the programs adds only the weight of one, and the node keeps its
 /// share. The limit leaves a program an eighth of the normal weight, in case the others only sleep.
-pub(super) fn request_niceness(requests: usize, cores: usize) -> i32 {
-    3 * requests.div_ceil(cores).max(1).ilog2().min(3).cast_signed()
+pub(super) fn request_niceness(running: usize, cores: usize) -> i32 {
+    3 * running.div_ceil(cores).max(1).ilog2().min(3).cast_signed()
 }
 
 /// State shared by requests and supervisor tasks.
@@ -89,7 +89,7 @@ impl RunnerState {
         let stop = self.stop.subscribe();
         let running = self.metrics.track_running();
         let niceness = match request_id {
-            Some(_) => request_niceness(self.metrics.requests(), self.cores),
+            Some(_) => request_niceness(self.metrics.running(), self.cores),
             None => PRODUCER_NICENESS,
         };
         let started = self.start(niceness, input.is_some()).await;
