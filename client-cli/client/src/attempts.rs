@@ -52,7 +52,10 @@ impl FailedAttempts {
             self.is_retry_worthwhile = true;
             self.record_unknown_outcome(endpoint, &format!("the node responded: {problem}"));
         }
-        self.last_rejection = Some(problem);
+        // The client itself has asked for that refusal, so any other tells its user more.
+        if self.last_rejection.is_none() || !problem.has_code(Code::ProgramBusy) {
+            self.last_rejection = Some(problem);
+        }
     }
 
     fn record_unknown_outcome(&mut self, endpoint: &Endpoint, reason: &str) {

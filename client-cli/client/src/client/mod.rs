@@ -199,7 +199,7 @@ impl Client {
         let (shared, key) = (&*self.shared, call.idempotency_key.clone());
         let key = key.as_ref();
         let started = Instant::now();
-        let mut retry_until = deadline;
+        let mut retry_until = deadline - call.kind.reserved_time(deadline - started);
         let (pools, preferred_index) = shared.endpoints.current();
         let mut backoff = EndpointBackoff::new(pools.len(), preferred_index, started);
         let mut attempts = FailedAttempts::default();

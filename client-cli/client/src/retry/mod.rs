@@ -28,6 +28,9 @@ const DRY_RUN_TIMEOUT_MAX: Duration = Duration::from_secs(12);
 /// Minimum timeout of one attempt.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
+/// The longest that a node holds a call of the local program by default: queue, run and termination.
+const PROGRAM_DURATION_MAX: Duration = Duration::from_secs(22);
+
 /// Error codes that describe replicated state. Every other node would return the same error.
 const DEFINITIVE_CODES: [Code; 2] = [Code::LockTaken, Code::NotElected];
 
@@ -188,6 +191,15 @@ impl RequestKind {
         }
         let timeout = deadline.saturating_duration_since(now) * ATTEMPT_TIMEOUT_PERCENT / 100;
         deadline.min(now + timeout.clamp(ATTEMPT_TIMEOUT_MIN, timeout_max))
+    }
+
+    /// Returns the time at the end of a call's `timeout` in which no attempt starts. A run that times out
+    /// in the queue would turn a refusal into an unknown outcome.
+    pub(crate) fn reserved_time(self, timeout: Duration) -> Duration {
+        match self {
+            Self::Program => (timeout / 3 * 2).min(PROGRAM_DURATION_MAX),
+            _ => Duration::ZERO,
+        }
     }
 
     /// Returns the latest time at which another attempt may start, given the call's `deadline` and

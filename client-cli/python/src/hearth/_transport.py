@@ -27,6 +27,8 @@ log = logging.getLogger("hearth")
 PROBE_SECONDS = 1.0
 # Maximum silence of a live node on a stream: three heartbeats at the server's default interval.
 STREAM_IDLE_SECONDS = 45
+# The longest that a node holds a call of the local program by default: queue, run and termination.
+PROGRAM_SECONDS = 22
 # Per endpoint. Bounds what a burst of threads leaves behind.
 IDLE_CONNECTIONS_MAX = 8
 
@@ -151,6 +153,8 @@ class Transport:
         timeout = self.timeout if timeout is None else timeout
         started, backoff = now(), 0.02
         deadline = started + wait + timeout
+        # A late attempt would time out in the queue, and turn a refusal into an unknown outcome.
+        retry_until = deadline - (min(PROGRAM_SECONDS, timeout * 2 / 3) if is_program else 0)
         # A short timeout must leave time for other nodes too.
         interval = min(PROBE_SECONDS, max(timeout / 8, 0.05))
         # A node that timed out gets twice as long in the next round, because it may only be slow.
@@ -169,6 +173,9 @@ class Transport:
             if streaming:
                 return itertools.takewhile(lambda _: not self.closed,
                                            self._waits(url, STREAM_IDLE_SECONDS, PROBE_SECONDS))
+            if is_program:
+                # A stopping node fails the probe but completes the run, which cannot be repeated.
+                return iter([limit])
             return self._waits(url, limit, interval * patience[url])
 
         if self.closed:
@@ -247,11 +254,11 @@ class Transport:
                 self._rank[url], earlier[url] = (False, now()), f"{failures[url]}, then "
             if is_program and uncertain:
                 break
-            if is_program and (untried or not may_queue) and now() < deadline:
+            if is_program and (untried or not may_queue) and now() < retry_until:
                 continue  # One node's overload says nothing about the next.
             pause = retry_after + random.uniform(backoff / 2, backoff)
             backoff = min(backoff * 2, 0.5)
-            if now() + pause >= deadline or self.closed:
+            if now() + pause >= retry_until or self.closed:
                 break
             log.debug("retrying %s %s: %s: %s", method, path, url, failures[url])
             time.sleep(pause)
