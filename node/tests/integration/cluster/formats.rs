@@ -132,7 +132,7 @@ async fn opens_the_data_directory_of_every_release() {
 async fn end_sessions_and_pause(node: &Node) {
     let client = node.client.patient();
     client.assert_value("base/session", "attached").await;
-    client.assert_value("hearth/queues/paused", "null").await;
+    client.assert_value("hearth/queues/paused", r#""restore""#).await;
     client.send_ok("DELETE /v1/kv/hearth/queues/paused", "").await;
     // The key's session and an empty lease. The session that only waited for a lock has ended.
     let sessions = client.send_ok("GET /v1/sessions", "").await;

@@ -114,6 +114,10 @@ async fn transcript(connect: impl AsyncFn() -> Connection) -> Vec<String> {
         let line = format!("{} {:.60}", request.method(), request.uri().path());
         let outcome = async {
             let (mut head, body) = connect().await.send(request).await?.into_parts();
+            // Hearth adds the ID under which it has logged a failure.
+            if head.status.is_server_error() {
+                head.headers.remove("hearth-request-id");
+            }
             let has_date = head.headers.remove("date").is_some();
             let (body, mut hash) = (body.collect().await?, DefaultHasher::new());
             let trailers = body.trailers().cloned();
