@@ -157,8 +157,8 @@ const OLD_NODE_HINT: &str = concat!(
     ", or name an upgraded one with --endpoints. `hearth status --wide` shows their versions"
 );
 
-const CREDENTIALS_HINT: &str =
-    "pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN";
+const CREDENTIALS_HINT: &str = "pass --user NAME or --token-file FILE, or set HEARTH_USER or HEARTH_TOKEN. A generated token is in \
+     the node's DATA_DIR/admin.token, and valid only there. `hearth token create` makes one for all nodes";
 
 const COMPACTED_HINT: &str =
     "to list the current keys and then watch them without a gap, use --initial without --after";

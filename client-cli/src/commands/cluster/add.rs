@@ -126,8 +126,13 @@ pub(super) async fn reserve_member(
         (Format::Table, Ok(start)) if node.tokens != Tokens::None => {
             let is_local = is_loopback(node.peer.host());
             let instruction = match (is_local, node.tokens) {
-                (true, Tokens::File) => "run this as the members' user, with their tokens.toml and",
-                (true, _) => "run this as the members' user, with",
+                (true, Tokens::File) => {
+                    "run this as the members' user, with a free --app-listen if they have one, their \
+                     tokens.toml and"
+                }
+                (true, _) => {
+                    "run this as the members' user, with a free --app-listen if they have one, and"
+                }
                 (false, Tokens::File) => {
                     "copy the members' tokens.toml and peer secret to the new machine. Run this \
                      there, with"

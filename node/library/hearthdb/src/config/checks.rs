@@ -120,7 +120,8 @@ fn check_compute_only(s: &Settings) -> Result<(), InvalidSetting> {
     // Whether credentials are required is a setting of each node, and no part of the policy.
     if s.compute_only && !s.no_auth && !requires_client_auth(s) {
         let reason = "the node would serve anyone while the users are disabled. Set security.tokens \
-                      as on the members, or no_auth if they have none";
+                      as on the members, or to a file with `token = []` if they generate their tokens. Set \
+                      no_auth instead if they require no credentials";
         return reject("compute.only", reason);
     }
     Ok(())

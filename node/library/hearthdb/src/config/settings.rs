@@ -138,7 +138,7 @@ keys! {
         /// in initial_cluster has data
         #[arg(value_name = "PATH|URL")]
         pub bootstrap_backup: Option<BackupLocation>,
-        /// Pause all queues and schedules of a cluster that starts from bootstrap_backup, until
+        /// Pause all queues, schedules and singletons of a cluster that starts from bootstrap_backup, until
         /// `hearth queue resume --all`. With false, jobs that have completed since run again at once
         #[arg(alias = "pause-queues", default_value = "true", value_name = "true|false")]
         #[arg(action = clap::ArgAction::Set, value_parser = parse_bool)]
@@ -290,8 +290,8 @@ keys! {
         pub app_client_certs: bool,
         /// Allow a non-loopback app.listen without TLS, as behind a proxy that terminates TLS
         pub app_insecure: bool,
-        /// While the cluster has no credentials, give every role of the application to direct clients
-        /// of a loopback app.listen. `dev` sets this. Never set it behind a proxy or a tunnel
+        /// With no_auth, and while users are disabled, give every role of the application to direct
+        /// clients of a loopback app.listen. `dev` sets this. Never set it behind a proxy or a tunnel
         pub app_open_roles: bool,
 
         /// PEM certificate chain for HTTPS. All security files are reloaded when they change and on
@@ -314,7 +314,7 @@ keys! {
         /// file takes precedence. Passwords also need a certificate
         pub security_client_cert_auth: bool,
         /// File of static tokens, as written by `hearth security init`. Setting this or client_ca
-        /// enables client authentication [default: no authentication]
+        /// enables client authentication [default: a generated token in an application, or else none]
         #[arg(value_name = "FILE")]
         pub security_tokens: Option<PathBuf>,
         /// Require credentials, and keep an admin token in data_dir, unless no_auth, tokens or

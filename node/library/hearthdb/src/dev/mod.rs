@@ -91,12 +91,7 @@ pub(crate) async fn run(
     let stop_requests = stop_signals().context("cannot listen for signals")?;
 
     let welcome = WelcomeMessage::new(&options, application.cli, application.examples);
-    let mut leading_args = application.flags;
-    // Each edit of a type is a release, so the undo of one would otherwise be stale.
-    if !leading_args.iter().any(|flag| flag.starts_with("--force-backfills")) {
-        leading_args.push("--force-backfills".to_owned());
-    }
-    let program = NodeProgram { path: executable, leading_args };
+    let program = NodeProgram { path: executable, leading_args: application.flags };
     let cluster = Cluster::new(&options, program, SupervisorLimits::default(), &output);
     let outcome = cluster.run(&welcome, stop_requests).await;
     output.finish().await;

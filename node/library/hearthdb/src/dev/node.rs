@@ -182,7 +182,12 @@ impl Node {
             command.env_remove(name);
         }
         // The data of a development cluster is disposable, so backups neither warn nor block it.
-        let defaults = [("HEARTH_BACKUP_AGE_MAX", "0s"), ("HEARTH_BOOTSTRAP", "ignore-backups")];
+        let defaults = [
+            ("HEARTH_BACKUP_AGE_MAX", "0s"),
+            ("HEARTH_BOOTSTRAP", "ignore-backups"),
+            // Each edit of a type is a release, so the undo of one would otherwise be stale.
+            ("HEARTH_FORCE_BACKFILLS", "true"),
+        ];
         for (name, default) in defaults {
             command.env(name, std::env::var_os(name).unwrap_or_else(|| default.into()));
         }
