@@ -164,11 +164,12 @@ impl Term {
     }
 }
 
-/// Recognizes an enum whatever its `Serialize` does. Only an enum has a discriminant of several bytes. Those of
-/// the standard library, such as `Option` and `Cow`, merely wrap a value.
+/// Recognizes an enum whatever its `Serialize` does. Only an enum has a discriminant of several bytes. One
+/// that is larger than that, such as `serde_json::Value`, holds text, and so may those of the standard library.
 fn is_enum_type<V>() -> bool {
     let is_wrapper = ["core::", "alloc::"].iter().any(|it| type_name::<V>().starts_with(it));
-    size_of::<V>() == 1 || (size_of::<Discriminant<V>>() > 1 && !is_wrapper)
+    let fits_discriminant = (1..=size_of::<Discriminant<V>>()).contains(&size_of::<V>());
+    size_of::<V>() == 1 || (fits_discriminant && !is_wrapper)
 }
 
 /// Returns whether `value` is an enum that is stored as a string, and so does not sort like that.

@@ -65,7 +65,8 @@ use crate::{Argument, ByName, ByValue, Code, Error, Result, Selection, Table};
 /// | `::lower` | strings | ignores the case of every letter |
 ///
 /// A row whose first field is `None` is not in the index, so `V` needs no `Option` for that field. If it
-/// has one, a list without a bound fails, because it would lack those rows. In later fields, `None` sorts first, a range includes it only as its bound, and the row is never a duplicate.
+/// has one, a list without a bound fails, because it would lack those rows. In later fields, `None` sorts
+/// first, a range includes it only as its bound, and the row is never a duplicate.
 ///
 /// # Errors
 /// A query fails with [`Code::IndexUnavailable`] unless the index has been declared and built. A write

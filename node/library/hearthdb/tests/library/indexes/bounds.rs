@@ -160,6 +160,7 @@ async fn an_enum_is_no_bound_even_if_it_converts_to_a_string() -> Result<()> {
         store.list(by_text::<Email>()).range(Email {}..).count().await,
         store.list(by_text::<Cow<'_, str>>()).range(Cow::from("A")..).count().await,
         store.list(by_text::<Option<String>>()).range(Some("A".to_owned())..).count().await,
+        store.list(by_text::<Value>()).range(json!("A")..).count().await,
         store.list(by_text::<char>()).range('A'..).count().await,
         store.list(by_both::<(String, u8)>()).range(("A", 0)..).count().await,
     ] {
