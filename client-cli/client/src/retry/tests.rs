@@ -63,6 +63,7 @@ fn retry_decision_for_every_code_and_request_kind() {
             | "member_unreachable"
             | "change_underway"
             | "no_quorum" => (Failover, Failover, Failover),
+            "program_busy" => (Retry(None), Retry(None), Retry(None)),
             "wait_interrupted" => (Retry(SECOND), Stop, Retry(SECOND)),
             _ => (Stop, Stop, Stop),
         };
@@ -145,6 +146,7 @@ fn every_code_is_classified_as_definitive_or_not() {
         "outcome_unknown",
         "overloaded",
         "pointless_change",
+        "program_busy",
         "program_failed",
         "program_not_started",
         "program_timeout",
