@@ -48,6 +48,7 @@ async fn kernel_kills_programs_that_are_smaller_than_the_node() {
         .map(|file| fs::read_to_string(cgroup.0.join(file)).unwrap_or_default())
         .concat();
     assert!(events.contains("\noom_kill ") && !events.contains("\noom_kill 0"), "{events}");
-    assert!(cluster.terminate(0).await.unwrap().success());
+    assert_eq!(client.patient().get("livez").await.unwrap().status, 200);
+    cluster.kill(0).unwrap();
     wait_until("the cgroup to be empty", async || fs::remove_dir(&cgroup.0).is_ok()).await;
 }
