@@ -233,12 +233,6 @@ async fn local_program_is_not_retried_if_it_may_have_run() {
     }
 }
 
-#[test]
-fn local_program_leaves_time_for_its_last_attempt() {
-    let reserved = |seconds| RequestKind::Program.reserved_time(Duration::from_secs(seconds));
-    assert_eq!([30, 600].map(|seconds| reserved(seconds).as_secs()), [20, 22]);
-}
-
 #[tokio::test]
 async fn enforces_response_size_limit() {
     let server = MockServer::start(vec![json(&"1".repeat(200))]).await;

@@ -291,3 +291,9 @@ fn membership_change_is_retried_only_with_time_for_response() {
         assert_eq!(kind.latest_retry_time(after(30), previous_duration), after(30));
     }
 }
+
+#[test]
+fn local_program_leaves_time_for_its_last_attempt() {
+    let reserved = |seconds| RequestKind::Program.reserved_time(Duration::from_secs(seconds));
+    assert_eq!([30, 600].map(|seconds| reserved(seconds).as_secs()), [20, 22]);
+}
