@@ -30,8 +30,8 @@ impl Store {
     /// It also reads an [`Index`](crate::Index), or a part of one. That is a
     /// [transaction](Store::transact), so it can read 64 MiB. For more, use a stream.
     ///
-    /// Fails with [`Code::UnexpectedValue`](crate::Code::UnexpectedValue) if a value is not a `T`,
-    /// or a name is not a `K`. In a node, it fails with [`Code::ResultTooLarge`](crate::Code::ResultTooLarge)
+    /// Fails with [`Code::UnexpectedValue`] if a value is not a `T`,
+    /// or a name is not a `K`. In a node, it fails with [`Code::ResultTooLarge`]
     /// if the rows cannot fit in the node's memory. Large lists that do fit take turns.
     pub fn list<T, K, O>(&self, rows: impl Into<Selection<T, K, O>>) -> List<T, K, Self, O> {
         List::new(self.clone(), rows.into())
@@ -206,7 +206,7 @@ impl<T, K: Name, S, V> List<T, K, S, ByValue<V>> {
     /// As in SQL, `None` is not less than a value, so `..Some(3)` excludes it. To include it, write
     /// `None..Some(3)`. The range `..` has no condition, and selects every entry.
     ///
-    /// The list fails with [`Code::InvalidParameter`](crate::Code::InvalidParameter) if it would compare
+    /// The list fails with [`Code::InvalidParameter`] if it would compare
     /// enums, which sort by their names, or if bounds with several fields would enclose a `None` that the
     /// upper bound does not admit. Select the leading fields with [`within`](crate::Index::within) then.
     pub fn range(self, values: impl Bounds<V, Value: Serialize>) -> Self {
