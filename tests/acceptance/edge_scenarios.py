@@ -479,21 +479,23 @@ def check_abandoned_call(sandbox, balancer, nodes):
     hold.touch()
     runs.write_text("")
 
-    def waiting():
+    def total(gauge):
         connections = (http.client.HTTPConnection(node.http, timeout=30) for node in nodes)
         pages = (it.request("GET", "/metrics") or it.getresponse().read() for it in connections)
-        return sum(int(re.search(rb"\nhearth_local_program_waiting\S* (\d+)", it)[1]) for it in pages)
+        pattern = rf"\nhearth_local_program_{gauge}\S* (\d+)".encode()
+        return sum(int(re.search(pattern, page)[1]) for page in pages)
 
     calls = [socket.create_connection(("127.0.0.1", balancer.port)) for _ in range(2 * len(nodes))]
     for call in calls:
         call.sendall(b"GET /local_program HTTP/1.1\r\nhost: localhost\r\n\r\n")
-    wait_until("one queued call on each node", lambda: waiting() == len(nodes))
+    wait_until("one queued call on each node", lambda: total("waiting") == len(nodes))
     for call in calls:
         call.close()
     closed = time.monotonic()
-    wait_until("empty queues", lambda: waiting() == 0)
+    wait_until("empty queues", lambda: total("waiting") == 0)
     ensure(time.monotonic() - closed < 8, "the calls left the queues only at their time limit")
     hold.unlink()
+    wait_until("the runs to end", lambda: total("running") == 0)
     started = sorted(runs.read_text().split())
     ensure(started == [node.name for node in nodes], f"the program ran on {started}")
     sandbox.passed("calls of the local program are spread evenly, and leave the queue with their client")
