@@ -5,10 +5,9 @@
 //! the value log, so it can lag, or resume after a restart, as far back as the compacted revision.
 //! Such watchers share their reads ([`scanner`]).
 //!
-//! A watcher that has caught up waits under the common prefix of its range, and a change wakes the
-//! watchers registered under any prefix of its key. This takes one lookup per distinct prefix
-//! length, so ten thousand watchers of other keys cost nothing. A woken watcher skips to the event
-//! that woke it, so the compaction of unrelated events does not affect it.
+//! A watcher that has caught up waits under its range, and a change wakes only the watchers whose range
+//! contains its key. That takes one search of a tree, however many others there are. A woken watcher skips
+//! to the event that woke it, so the compaction of unrelated events does not affect it.
 //!
 //! Live queries need no events, and have the cheaper [`read_watch`].
 //!
@@ -17,16 +16,17 @@
 //!   this is no longer possible.
 //! - Every delivered event is visible to reads, because changes are recorded only once views
 //!   include them.
-//! - A watcher is waiting, woken or reading. It is in [`PrefixIndex`] exactly while it waits.
+//! - A watcher is waiting, woken or reading. It is in the [`RangeIndex`] exactly while it waits.
 //!
 //! [`Watches`] is locked while a batch of changes is recorded, and for about 20 µs per read.
 
 mod interval_tree;
+mod range_index;
 pub mod read_watch;
 mod scanner;
 pub mod watcher;
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::task::Waker;
@@ -37,11 +37,11 @@ use tokio::sync::oneshot;
 
 use crate::command::key::KeyRange;
 use crate::mvcc::changes::{EventBatch, EventCursor, is_watched};
-use crate::mvcc::prefix_index::PrefixIndex;
 use crate::state::contents::State;
 use crate::state::event::{Event, EventId};
 use crate::state::history::Changes;
 use crate::value_log::ValueLog;
+use crate::watch::range_index::{KEYS, RangeIndex};
 use crate::watch::read_watch::ReadWatches;
 
 /// Maximum number of watchers woken before yielding. Those of one batch and connection share a
@@ -80,7 +80,7 @@ struct WatchRegistry {
     /// All events after `recent_after`. Every ID is within its revision.
     recent: VecDeque<Event>,
     recent_after: EventId,
-    waiting: PrefixIndex<u64>,
+    waiting: RangeIndex,
     /// The requests that the scanner has not seen yet.
     scan_requests: Vec<ScanRequest>,
     is_scanning: bool,
@@ -95,11 +95,8 @@ struct WatchRegistry {
 
 enum WatcherState {
     Reading,
-    /// The watcher has caught up and is registered in the `PrefixIndex` at `slot`.
-    Waiting {
-        waker: Waker,
-        slot: usize,
-    },
+    /// The watcher has caught up, and is in the [`RangeIndex`].
+    Waiting(Waker),
     /// The watcher was woken. No event up to this position matches it.
     Woken(EventId),
 }
@@ -150,7 +147,10 @@ impl WatchRegistry {
     /// Collects the wakers of all waiting watchers.
     fn wake_all(&mut self) -> Wakeups {
         let mut wakeups = Wakeups::default();
-        for watcher in self.waiting.take_all() {
+        self.waiting = RangeIndex::default();
+        let waiting = self.watchers.iter().filter(|(_, it)| matches!(it, WatcherState::Waiting(_)));
+        // In order, which keeps the simulation deterministic.
+        for watcher in BTreeSet::from_iter(waiting.map(|(id, _)| *id)) {
             wakeups.add(&mut self.watchers, watcher, EventId::end_of(self.revision));
         }
         self.read_watches.complete_all(&mut wakeups);
@@ -165,7 +165,7 @@ pub struct Wakeups(Vec<Waker>);
 
 impl Wakeups {
     fn add(&mut self, watchers: &mut HashMap<u64, WatcherState>, watcher: u64, skip_to: EventId) {
-        if let Some(WatcherState::Waiting { waker, .. }) =
+        if let Some(WatcherState::Waiting(waker)) =
             watchers.insert(watcher, WatcherState::Woken(skip_to))
         {
             self.0.push(waker);
@@ -199,7 +199,7 @@ impl Watches {
                 compacted_revision: state.compacted_revision(),
                 recent: VecDeque::new(),
                 recent_after: EventId::end_of(state.revision()),
-                waiting: PrefixIndex::default(),
+                waiting: RangeIndex::default(),
                 scan_requests: Vec::new(),
                 is_scanning: false,
                 watchers: HashMap::new(),
@@ -239,17 +239,17 @@ impl Watches {
         for omitted in omitted_events.drain(..) {
             registry.recent.clear();
             registry.recent_after = events[0].id.before_event();
-            for key in &omitted.keys {
-                registry.waiting.take_matching(key, |watcher| {
+            for key in omitted.keys {
+                for watcher in registry.waiting.take(&(KEYS, key)) {
                     wakeups.add(&mut registry.watchers, watcher, omitted.after);
-                });
+                }
             }
         }
         for event in events.drain(..) {
             debug_assert!(event.id > registry.recent_after, "events must be in order");
-            registry.waiting.take_matching(&event.key, |watcher| {
+            for watcher in registry.waiting.take(&(KEYS, event.key.clone())) {
                 wakeups.add(&mut registry.watchers, watcher, event.id.before_event());
-            });
+            }
             if registry.recent.len() == recent_events_max() {
                 registry.recent.pop_front();
                 let oldest = registry.recent.front().unwrap_or(&event);

@@ -1,14 +1,14 @@
 //! Read watches, with which a live query waits until something that it has read may have changed.
 //!
 //! A [`Watcher`](super::watcher::Watcher) delivers every event of one range. A read watch covers many
-//! ranges, of keys or of indexes, delivers no event, and completes only once. Its ranges are in an
-//! [`IntervalTree`], so a write costs one search for its key and one for each of its positions,
+//! ranges, of keys or of indexes, delivers no event, and completes only once. Its ranges are in a
+//! [`RangeIndex`], so a write costs one search for its key and one for each of its positions,
 //! however many watches there are.
 //!
 //! A watch may complete without a change, and misses those that were recorded before it was opened.
 //! Its owner must therefore open it first, and then validate its reads.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,14 +18,8 @@ use crate::command::key::{Key, KeyRange};
 use crate::state::event::{Change, Event};
 use crate::state::indexes::{Indexes, Phase};
 use crate::state::terms::IndexId;
-use crate::watch::interval_tree::IntervalTree;
+use crate::watch::range_index::{KEYS, Point, RangeIndex, to_points};
 use crate::watch::{Wakeups, Watches};
-
-/// A key or a position, after the number of its key space.
-type Point = (u32, Key);
-
-/// The key space of the keys. Those of the indexes follow it.
-const KEYS: u32 = 0;
 
 fn key_space(index: IndexId) -> u32 {
     KEYS + 1 + u32::from(index)
@@ -35,7 +29,7 @@ fn key_space(index: IndexId) -> u32 {
 #[derive(Default)]
 pub(super) struct ReadWatches {
     /// The watches of each range, by ID. Completed ones may be missing.
-    ranges: IntervalTree<Point, BTreeSet<u64>>,
+    ranges: RangeIndex,
     /// The watches that have not completed.
     pending: BTreeMap<u64, Option<Waker>>,
     last_id: u64,
@@ -57,18 +51,16 @@ impl ReadWatches {
         if self.is_empty() {
             return;
         }
-        // The ranges are removed, so that the next events need not visit them.
-        let mut ids = Vec::new();
-        self.ranges.take_containing(&(KEYS, event.key.clone()), &mut ids);
+        let mut ids = Vec::from_iter(self.ranges.take(&(KEYS, event.key.clone())));
         let current = match &event.change {
             Change::Put(record) => Some(record),
             Change::Deleted | Change::Expired => None,
         };
         for (index, term) in event.previous.iter().chain(current).flat_map(|it| it.terms()) {
             let position = (key_space(index), Key::concat(term, &event.key));
-            self.ranges.take_containing(&position, &mut ids);
+            ids.extend(self.ranges.take(&position));
         }
-        wakeups.0.extend(ids.iter().flatten().filter_map(|id| self.pending.remove(id)?));
+        wakeups.0.extend(ids.iter().filter_map(|id| self.pending.remove(id)?));
     }
 
     /// Completes all watches if an index has become ready or has ceased to be. The events do not show
@@ -102,8 +94,7 @@ impl ReadWatches {
             Some(name) => key_space(self.indexes.get(name)?.id),
             None => KEYS,
         };
-        let end = range.end.map_or((space + 1, Key::default()), |end| (space, end));
-        Some((space, range.start)..end)
+        Some(to_points(space, range))
     }
 }
 
@@ -124,10 +115,7 @@ impl Watches {
             // Locked for one range at a time, so that a large query does not delay writes.
             let watches = &mut self.lock().read_watches;
             let Some(range) = watches.to_points(index, range) else { continue };
-            match watches.ranges.get_mut(&range) {
-                Some(ids) => _ = ids.insert(id),
-                None => watches.ranges.insert(range.clone(), BTreeSet::from([id])),
-            }
+            watches.ranges.add(&range, id);
             ranges.push(range);
         }
         ReadWatch { watches: Arc::clone(self), id, ranges }
@@ -153,13 +141,7 @@ impl Drop for ReadWatch {
     fn drop(&mut self) {
         self.watches.lock().read_watches.pending.remove(&self.id);
         for range in &self.ranges {
-            let watches = &mut self.watches.lock().read_watches;
-            if let Some(ids) = watches.ranges.get_mut(range) {
-                ids.remove(&self.id);
-                if ids.is_empty() {
-                    watches.ranges.remove(range);
-                }
-            }
+            self.watches.lock().read_watches.ranges.remove(range, self.id);
         }
     }
 }

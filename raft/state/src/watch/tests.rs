@@ -83,7 +83,28 @@ impl Node {
     fn assert_no_watchers(&self) {
         let mut registry = self.watches.lock();
         assert!(registry.watchers.is_empty());
-        assert_eq!(registry.waiting.take_all().count(), 0);
+        for key in ["", "a", "ab", "b", "c", "other"] {
+            assert_eq!(registry.waiting.take(&(KEYS, key.into())).count(), 0);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_change_wakes_only_the_ranges_that_contain_it() {
+    let mut node = Node::new();
+    let mut readers = Vec::new();
+    for (start, end) in
+        [("k/1", Some("k/3")), ("k/3", Some("k/5")), ("k/5", None), ("k/4", Some("k/2"))]
+    {
+        let mut reader =
+            node.reader(KeyRange { start: start.into(), end: end.map(Into::into) }, "0");
+        assert_eq!(reader.read(9).await, None);
+        reader.take_wakeups();
+        readers.push(reader);
+    }
+    for (key, expected) in [("k/0", [0, 0, 0, 0]), ("k/3", [0, 1, 0, 0]), ("z", [0, 0, 1, 0])] {
+        node.write(&[key]);
+        assert_eq!(Vec::from_iter(readers.iter().map(Reader::take_wakeups)), expected, "{key}");
     }
 }
 

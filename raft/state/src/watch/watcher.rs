@@ -8,9 +8,10 @@ use std::task::{Context, Poll, ready};
 
 use tokio::sync::oneshot;
 
-use crate::command::key::{Key, KeyRange};
+use crate::command::key::KeyRange;
 use crate::mvcc::changes::{EventBatch, EventCursor};
 use crate::state::event::{Event, EventId};
+use crate::watch::range_index::{KEYS, to_points};
 use crate::watch::{WatcherState, Watches};
 
 /// Maximum number of events that a watcher reads at once. A stalled watcher keeps them in memory.
@@ -34,8 +35,6 @@ pub struct Watcher {
     watches: Arc<Watches>,
     id: u64,
     range: KeyRange,
-    /// The prefix under which the watcher waits.
-    prefix: Key,
     /// The position up to which all matching events were delivered or are in `queue`.
     scanned: EventId,
     /// Events that were read but not delivered. The last event of a revision gets the ID of the
@@ -68,7 +67,6 @@ impl Watches {
         Ok(Watcher {
             watches: Arc::clone(self),
             id,
-            prefix: range.common_prefix(),
             range,
             scanned: after,
             queue: VecDeque::new(),
@@ -163,7 +161,7 @@ impl Watcher {
             }));
         }
         match registry.watchers.get_mut(&self.id) {
-            Some(WatcherState::Waiting { waker, .. }) => {
+            Some(WatcherState::Waiting(waker)) => {
                 waker.clone_from(cx.waker());
                 return Poll::Pending;
             }
@@ -180,10 +178,8 @@ impl Watcher {
             }
             Some(EventBatch { scanned, .. }) if scanned >= end => {
                 (self.scanned, self.queue) = (scanned, VecDeque::new());
-                let (waker, slot) =
-                    (cx.waker().clone(), registry.waiting.add(&self.prefix, self.id));
-                let state = WatcherState::Waiting { waker, slot };
-                registry.watchers.insert(self.id, state);
+                registry.waiting.add(&to_points(KEYS, self.range.clone()), self.id);
+                registry.watchers.insert(self.id, WatcherState::Waiting(cx.waker().clone()));
                 return Poll::Pending;
             }
             Some(EventBatch { scanned, .. }) => self.scanned = scanned,
@@ -212,7 +208,7 @@ impl Watcher {
         if self.queue.is_empty() {
             let registry = self.watches.lock();
             self.scanned = self.scanned.max(match registry.watchers.get(&self.id) {
-                Some(WatcherState::Waiting { .. }) => EventId::end_of(registry.revision),
+                Some(WatcherState::Waiting(_)) => EventId::end_of(registry.revision),
                 Some(WatcherState::Woken(skip_to)) => *skip_to,
                 Some(WatcherState::Reading) | None => self.scanned,
             });
@@ -225,14 +221,8 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         let registry = &mut *self.watches.lock();
-        let Some(WatcherState::Waiting { slot, .. }) = registry.watchers.remove(&self.id) else {
-            return;
-        };
-        if let Some(moved) = registry.waiting.remove(&self.prefix, slot)
-            && let Some(WatcherState::Waiting { slot: moved_slot, .. }) =
-                registry.watchers.get_mut(&moved)
-        {
-            *moved_slot = slot;
+        if let Some(WatcherState::Waiting(_)) = registry.watchers.remove(&self.id) {
+            registry.waiting.remove(&to_points(KEYS, self.range.clone()), self.id);
         }
     }
 }
