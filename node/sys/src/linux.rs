@@ -81,6 +81,16 @@ fn find_cgroup_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u6
     limits.into_iter().min()
 }
 
+/// Turns off transparent huge pages for this process and its children, with any allocator. The kernel would
+/// otherwise fill each 2 MiB again in which one page has survived.
+pub fn disable_huge_pages() -> io::Result<()> {
+    let [on, unused]: [libc::c_ulong; 2] = [1, 0];
+    #[allow(unsafe_code, reason = "the safe wrapper needs another feature of rustix")]
+    // SAFETY: the call takes no pointers.
+    let result = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused) };
+    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+}
+
 /// Sets close-on-exec on every open file descriptor except the standard streams.
 pub fn mark_close_on_exec() -> io::Result<()> {
     let (first, last) = (libc::STDERR_FILENO + 1, libc::c_uint::MAX);

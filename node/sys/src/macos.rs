@@ -78,6 +78,11 @@ pub fn spawn_supervised(
     Ok(child)
 }
 
+/// Does nothing: macOS has no transparent huge pages.
+pub fn disable_huge_pages() -> io::Result<()> {
+    Ok(())
+}
+
 /// Returns `None`: launchd inherits all orphans.
 pub fn orphan_wait_options() -> Option<WaitOptions> {
     None

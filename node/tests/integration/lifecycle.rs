@@ -34,6 +34,15 @@ fn data_and_logs_are_accessible_only_to_owner() {
     }
 }
 
+#[test]
+#[cfg(target_os = "linux")]
+fn transparent_huge_pages_are_off() {
+    let node = TestNode::start_ready(&[]);
+    let status =
+        fs::read_to_string(format!("/proc/{}/status", node.process().pid().as_raw_pid())).unwrap();
+    assert!(status.contains("\nTHP_enabled:\t0\n"), "{status}");
+}
+
 fn spawn_with_locked_data_dir() -> (TestNode, File) {
     let mut node = TestNode::new(&[]);
     fs::create_dir(node.data_dir()).unwrap();
