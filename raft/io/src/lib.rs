@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `simulation` | the switch for deterministic simulation |
 //! | `sys` | operating system calls |
+//! | `headroom` | the memory that the process has left |
 //! | `threads` | background threads, throttling and request coalescing |
 //! | `codec` | versioned bincode encoding |
 //! | `storage_error` | corruption, and the context of errors from files |
@@ -21,6 +22,7 @@
 
 pub mod codec;
 pub mod fs;
+pub mod headroom;
 pub mod simulation;
 pub mod storage_error;
 pub mod sys;

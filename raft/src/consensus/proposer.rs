@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use hearthdb_io::threads::blocking::in_place;
 use hearthdb_monitoring::traces::{self, TraceContext, Tracer};
 use hearthdb_state::command::check::InvalidCommand;
 use hearthdb_state::command::level::LEVEL_OLDEST;
@@ -34,7 +35,9 @@ use crate::consensus::hold_gate::HoldGate;
 use crate::consensus::idempotency_quota::{IdempotencyLimits, IdempotencyQuota};
 use crate::consensus::metrics::ConsensusMetrics;
 use crate::consensus::proposal::{Caller, Proposal, Recipient, node_stopped};
-use crate::consensus::state_machine::{Raft, StateHandle, latest_membership};
+use crate::consensus::state_machine::{
+    Raft, StateHandle, latest_membership, quick_command_bytes_max,
+};
 use crate::consensus::write_cost::{self, WriteCost};
 
 /// Limits on the writes that a leader accepts.
@@ -203,7 +206,15 @@ impl Proposer {
         )
     }
 
-    fn enqueue(&self, command: Command, mut caller: Caller) {
+    fn enqueue(&self, command: Command, caller: Caller) {
+        if command.bytes().len() > quick_command_bytes_max(&self.state.indexes()) {
+            in_place(|| self.admit(command, caller));
+        } else {
+            self.admit(command, caller);
+        }
+    }
+
+    fn admit(&self, command: Command, mut caller: Caller) {
         let admitted = self.validate(&command).and_then(|decoded| {
             self.check_capacity(&command, &decoded)?;
             let memory_bytes = self.check_memory(&decoded)?;

@@ -210,7 +210,7 @@ impl Replay {
                 self.add_written_keys(state, txn);
             }
         }
-        apply_entry(state, entry, &mut changes).map(drop)
+        apply_entry(state, entry, &mut changes, tokio::time::Instant::now()).map(drop)
     }
 
     /// Provides zeros for the unreadable values that decide `command`. Returns whether it depends on

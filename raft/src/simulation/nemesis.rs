@@ -16,6 +16,8 @@ use crate::simulation::rng::{choose, random_below, random_ms, with_probability};
 enum Fault {
     Stopped(Name),
     SlowDisk(Name),
+    /// The node is short of memory, and now and then pauses the writes that allocate.
+    ShortOfMemory(Name),
     /// The packets from the first node to the second are dropped.
     Partition(Name, Name),
     /// The first node cannot use connections that it opens to the second.
@@ -79,11 +81,19 @@ impl Nemesis {
         if is_repairing && random_below(150) == 0 {
             self.begin(Fault::Stopped(name), random_ms(1, 300), sim);
         }
+        if self.active.contains_key(&Fault::ShortOfMemory(name)) && random_below(10) == 0 {
+            self.set_memory_pressure(name, true);
+        }
         if now < self.next_fault_at {
             return;
         }
         self.next_fault_at = now + random_ms(1, self.interval_ms_max);
         let duration = random_ms(1, choose(&[1000, 4000, 15_000]));
+        // In addition, so that the other faults are no rarer.
+        if with_probability(25) {
+            let short = choose(&[name, self.cluster.leader().unwrap_or(name)]);
+            self.begin(Fault::ShortOfMemory(short), random_ms(1, 8000), sim);
+        }
         match random_below(10) {
             0 | 1 => {
                 for name in self.names.clone() {
@@ -106,6 +116,8 @@ impl Nemesis {
         self.end_faults(sim, |fault, _| match fault {
             Fault::Stopped(name) => core.contains(name),
             Fault::SlowDisk(_) => false,
+            // A leader outside the core would refuse its writes, and no real shortage lasts.
+            Fault::ShortOfMemory(_) => true,
             Fault::Partition(from, to) | Fault::Firewall(from, to) | Fault::Delay(from, to) => {
                 core.contains(from) && core.contains(to)
             }
@@ -131,6 +143,13 @@ impl Nemesis {
 
     pub(super) fn heal(&mut self, sim: &mut Sim<'_>) {
         self.end_faults(sim, |_, _| true);
+    }
+
+    /// A node that is short pauses its writes in two of three calls.
+    fn set_memory_pressure(&self, name: Name, is_short: bool) {
+        if let Some(store) = self.cluster.store(name) {
+            store.set_memory_pressure(is_short, is_short && with_probability(67));
+        }
     }
 
     fn partition(&mut self, a: Name, b: Name, duration: Duration, sim: &mut Sim<'_>) {
@@ -168,6 +187,7 @@ impl Nemesis {
             Fault::SlowDisk(name) => {
                 set_fsync_delay(&self.cluster.data_dir(name), random_ms(100, 1000))
             }
+            Fault::ShortOfMemory(name) => self.set_memory_pressure(name, true),
             Fault::Partition(from, to) => sim.partition_oneway(from, to),
             Fault::Firewall(from, to) => set_blocked(sim, from, to, true),
             Fault::Delay(a, b) => sim.hold(a, b),
@@ -175,13 +195,15 @@ impl Nemesis {
     }
 
     fn end_faults(&mut self, sim: &mut Sim<'_>, is_over: impl Fn(Fault, Duration) -> bool) {
-        for (fault, _) in self.active.extract_if(.., |fault, until| is_over(*fault, *until)) {
+        let ended = self.active.extract_if(.., |fault, until| is_over(*fault, *until));
+        for (fault, _) in Vec::from_iter(ended) {
             self.cluster.world.record_event(sim.elapsed(), format_args!("{fault:?} ends"));
             match fault {
                 Fault::Stopped(name) => sim.bounce(name),
                 Fault::SlowDisk(name) => {
                     set_fsync_delay(&self.cluster.data_dir(name), Duration::ZERO)
                 }
+                Fault::ShortOfMemory(name) => self.set_memory_pressure(name, false),
                 Fault::Partition(from, to) => sim.repair_oneway(from, to),
                 Fault::Firewall(from, to) => set_blocked(sim, from, to, false),
                 Fault::Delay(a, b) => sim.release(a, b),

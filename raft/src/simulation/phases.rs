@@ -1,7 +1,7 @@
 //! The phases of one seed. They check the two promises of `docs/operations/failures.md` in the
 //! manner of TigerBeetle's simulator and its liveness mode, while the clients run.
 //!
-//! 1. The operator performs a [`Procedure`] among crashes, partitions and slow disks.
+//! 1. The operator performs a [`Procedure`] among crashes, partitions, slow disks and shortages of memory.
 //! 2. These faults, membership changes and damage to files overlap at random.
 //! 3. A random majority, the *core*, is started and connected, and all other faults are frozen.
 //!    Every voter of the core must serve, unless one of them waits for data that the core lacks.

@@ -20,6 +20,8 @@
 //! - `claim NODE MEMBER`: repeats the member's claim of its ID, as `--rejoin` does.
 //! - `create_token NODE NAME`, `revoke_token NODE NAME`: writes that operation through the node.
 //! - `tokens`: reports the tokens that each node accepts.
+//! - `expiring_keys NODE COUNT`: writes keys of which one expires in each of the next seconds.
+//! - `open_session NODE TTL`, `renew NODE`, `sessions NODE`: opens the one session, renews it, or counts it.
 //! - `term`: reports whether the term of `follower` has changed since `elect`.
 //! - `hold NODE NODE`, `release NODE NODE`: holds or releases the messages between two nodes.
 //! - `block FROM TO`, `unblock FROM TO`: blocks or unblocks the connections that one node opens.
@@ -36,6 +38,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::error::Error;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -43,7 +46,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use goldenscript::{Command, Context, Runner};
-use hearthdb_state::command::op::Op;
+use hearthdb_state::command::op::{Expiry, Op};
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::types::write_outcome::CommittedWrite;
 use hearthdb_storage::disk::data_dir::{LOG_DIR, STATE_DIR};
@@ -58,6 +61,8 @@ use crate::simulation::{net, new_simulation};
 use crate::store::RaftStore;
 use crate::store::errors::WriteError;
 
+/// The ID of the session of a script.
+const SESSION: u64 = 1 << 50;
 /// Timeout for a command. It exceeds the request timeout.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for an entry to commit if it can. It is shorter than an election timeout.
@@ -391,6 +396,37 @@ impl Runner for Script {
                     output.push(format!("{role}: {:?}", self.inspect(node, ids)?));
                 }
             }
+            "expiring_keys" => {
+                let node = self.node(arguments.next_pos())?;
+                for seconds in 1..=arguments.next_pos().ok_or("missing count argument")?.parse()? {
+                    let mut op = Op::put(format!("expiring/{seconds}"), "");
+                    if let Op::Put { expiry, .. } = &mut op {
+                        *expiry = Expiry::new(None, NonZeroU64::new(seconds * 1000));
+                    }
+                    self.run_on_node(node, async move |store| store.write(&op).await)??;
+                }
+            }
+            "open_session" => {
+                let node = self.node(arguments.next_pos())?;
+                let ttl_ms = parse_duration(arguments.next_pos())?.as_millis().try_into()?;
+                let op = Op::open_session(Some(SESSION), ttl_ms);
+                self.run_on_node(node, async move |store| store.write(&op).await)??;
+            }
+            "renew" => {
+                let renew = async |store: Arc<RaftStore>| {
+                    store.session_view().await?;
+                    assert_eq!(store.leader_contact_error().await, None);
+                    store.renew_session(SESSION).await
+                };
+                output.push(format!(
+                    "{:?}",
+                    self.run_on_node(self.node(arguments.next_pos())?, renew)?
+                ));
+            }
+            "sessions" => {
+                let count = |store: &RaftStore| store.peek(|state| state.session_count());
+                output.push(self.inspect(self.node(arguments.next_pos())?, count)??.to_string());
+            }
             "wait" => self.wait(parse_duration(arguments.next_pos())?)?,
             other => return Err(format!("unknown command {other}").into()),
         }
@@ -457,6 +493,7 @@ fn run_each_in_a_child() {
         "store/failover/failure_detector.txt",
         "store/failover/leader_placement.txt",
         "store/maintenance/purge_log.txt",
+        "store/sessions/slow_removals.txt",
         "store/startup/checkpoint_repair.txt",
     ];
     let failed: Vec<String> = scripts

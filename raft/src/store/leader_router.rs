@@ -177,24 +177,30 @@ impl LeaderRouter {
         }
     }
 
-    /// Makes one attempt to get a read index, locally or from the leader.
-    pub(super) async fn try_read_index(&self) -> Result<u64, ()> {
+    /// Makes one attempt to get a read index, locally or from the leader. Unless it `is_gated`, it does not wait
+    /// for the [removal of expired keys](crate::consensus::expiry_gate).
+    pub(super) async fn try_read_index(&self, is_gated: bool) -> Result<u64, ()> {
         let leadership = self.leadership.borrow().clone();
         let (id, member) = match leadership.leader {
-            _ if leadership.is_leader => {
+            _ if leadership.is_leader && is_gated => {
                 return self.read_index.request_index_uncoalesced().await.map_err(|_| ());
+            }
+            _ if leadership.is_leader => {
+                return self.read_index.ungated_index(None).await.map_err(|_| ());
             }
             Some(leader) => leader,
             None => return Err(()),
         };
         let link = self.peers.link(Channel::Control, id, &member.peer);
-        match link
-            .call(
-                &RequestV1::ReadIndex { sender_vote: self.read_index.current_vote() },
-                self.peers.timeout(READ_INDEX_TIMEOUT),
-            )
-            .await
-        {
+        let (sender_vote, timeout) =
+            (self.read_index.current_vote(), self.peers.timeout(READ_INDEX_TIMEOUT));
+        let gated = RequestV1::ReadIndex { sender_vote };
+        let ungated = RequestV1::UngatedReadIndex { sender_vote };
+        let mut response = link.call(if is_gated { &gated } else { &ungated }, timeout).await;
+        if let Err(CallError::UnsupportedByPeer(_)) = response {
+            response = link.call(&gated, timeout).await;
+        }
+        match response {
             Ok(ResponseV1::ReadIndex(Ok(index))) => {
                 self.history.verify(id).await.then_some(index).ok_or(())
             }

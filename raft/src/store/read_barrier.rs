@@ -27,6 +27,8 @@ pub(super) const RECENT_VIEW_AGE_MAX: Duration = Duration::from_secs(2);
 /// Serves linearizable reads and records when they last confirmed this node's freshness.
 pub(crate) struct ReadBarrier {
     pub(super) read_index: Coalescer<Result<u64, ()>>,
+    /// For the reads that no expired key affects.
+    ungated_index: Coalescer<Result<u64, ()>>,
     pub(super) state: StateHandle,
     pub(super) freshness: Freshness,
     is_refreshing: AtomicBool,
@@ -36,11 +38,16 @@ pub(crate) struct ReadBarrier {
 
 impl ReadBarrier {
     pub(super) fn new(router: Arc<LeaderRouter>, state: StateHandle) -> Self {
+        let shared = Arc::clone(&router);
+        let request_ungated = move || {
+            let router = Arc::clone(&shared);
+            async move { router.try_read_index(false).await }
+        };
         let request = move || {
             let router = Arc::clone(&router);
             async move {
                 let started = Instant::now();
-                let index = router.try_read_index().await;
+                let index = router.try_read_index(true).await;
                 // Record the latency only on success. A failure either is immediate or takes the
                 // full timeout.
                 if index.is_ok() {
@@ -52,6 +59,7 @@ impl ReadBarrier {
         };
         Self {
             read_index: Coalescer::pipelined(request, Result::is_ok),
+            ungated_index: Coalescer::pipelined(request_ungated, Result::is_ok),
             state,
             freshness: Freshness::new(),
             is_refreshing: AtomicBool::new(false),
@@ -108,6 +116,12 @@ impl ReadBarrier {
             self.freshness.record_read_index(requested_at);
         }
         Some(())
+    }
+
+    /// Like [`ReadBarrier::catch_up`], but the state may then have keys that have expired.
+    pub(super) async fn catch_up_ungated(&self) -> Option<()> {
+        let index = self.ungated_index.request().await?.ok()?;
+        self.state.subscribe().wait_for(|applied| *applied >= index).await.ok().map(drop)
     }
 
     pub(super) fn refresh_in_background(self: &Arc<Self>) {

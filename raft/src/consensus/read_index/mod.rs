@@ -139,13 +139,21 @@ impl ReadIndex {
     /// Returns a read index for reads on `node`, which reported holding `vote` after they started.
     /// Returns `None` unless the two nodes' votes form a quorum, and the [`ExpiryGate`] is open.
     pub(crate) fn index_for_follower_vote(&self, node: u64, vote: VoteV1) -> Option<u64> {
-        let term_commit = self.checker.current_term_commit()?;
-        if !vote.same_term_and_candidate(&term_commit.vote) || !self.checker.expiry_gate.is_open() {
-            return None;
+        let term_commit = self.checker.confirm_with_vote(node, vote)?;
+        self.checker.expiry_gate.is_open().then(|| self.checker.read_index(term_commit))
+    }
+
+    /// Returns a read index whatever the state of the [`ExpiryGate`], so the state may then have expired keys.
+    /// `follower` is a node, and a vote that it is known to have held since the read began.
+    pub(crate) async fn ungated_index(
+        &self,
+        follower: Option<(u64, VoteV1)>,
+    ) -> Result<u64, ReadRejectionV1> {
+        let checker = &self.checker;
+        match follower.and_then(|(node, vote)| checker.confirm_with_vote(node, vote)) {
+            Some(term_commit) => Ok(checker.read_index(term_commit)),
+            None => checker.confirm_index(checker.term_commit().await?).await,
         }
-        let votes = BTreeSet::from([self.checker.own_id(), node]);
-        is_quorum(&latest_membership(&self.checker.raft), &votes)
-            .then(|| self.checker.read_index(term_commit))
     }
 }
 
@@ -169,15 +177,25 @@ impl QuorumChecker {
             .max(self.peers.advertised_commit.index())
     }
 
+    /// Returns the commit of this term if this node and `node`, which holds `vote`, form a quorum for it.
+    fn confirm_with_vote(&self, node: u64, vote: VoteV1) -> Option<TermCommit> {
+        self.current_term_commit().filter(|term_commit| {
+            vote.same_term_and_candidate(&term_commit.vote)
+                && is_quorum(&latest_membership(&self.raft), &[self.own_id(), node].into())
+        })
+    }
+
     async fn confirm_read_index(&self) -> Result<u64, ReadRejectionV1> {
-        let term_commit = match self.current_term_commit() {
-            Some(term_commit) => term_commit,
-            None => self.await_term_commit().await?,
-        };
+        let term_commit = self.term_commit().await?;
         // The index must cover the removals that have opened the gate.
         if !self.expiry_gate.is_open() && !self.expiry_gate.wait().await {
             return Err(ReadRejectionV1::NoQuorum);
         }
+        self.confirm_index(term_commit).await
+    }
+
+    /// Returns the present read index, once a majority has reported the vote of `term_commit`.
+    async fn confirm_index(&self, term_commit: TermCommit) -> Result<u64, ReadRejectionV1> {
         let index = self.read_index(term_commit);
         let membership = latest_membership(&self.raft);
         let mut votes = BTreeSet::from([self.own_id()]);
@@ -236,9 +254,12 @@ impl QuorumChecker {
         }
     }
 
-    /// Waits until the first entry of this node's term is committed. Needed once each time the node
-    /// becomes the leader.
-    async fn await_term_commit(&self) -> Result<TermCommit, ReadRejectionV1> {
+    /// Waits until the first entry of this node's term is committed. Only the first calls in
+    /// each term wait.
+    async fn term_commit(&self) -> Result<TermCommit, ReadRejectionV1> {
+        if let Some(term_commit) = self.current_term_commit() {
+            return Ok(term_commit);
+        }
         let vote = self.current_vote.get();
         let decided = |metrics: &RaftMetrics<TypeConfig>| {
             !is_leader_with(metrics, vote) || commit_index_in_term(metrics, vote).is_some()

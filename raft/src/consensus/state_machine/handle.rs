@@ -34,6 +34,7 @@ use hearthdb_state::snapshot::frozen_state::FrozenState;
 use hearthdb_state::state::contents::{State, View};
 use hearthdb_state::state::indexes::Indexes;
 use hearthdb_state::state::policy::Policy;
+use hearthdb_state::state::progress::Progress;
 use hearthdb_state::state::record::PinnedRecord;
 use hearthdb_state::types::member::cluster_feature_level;
 use hearthdb_state::types::raft::{SnapshotMeta, StoredMembership};
@@ -75,6 +76,9 @@ struct Shared {
     applied: AtomicU64,
     /// The applied index as a channel, for tasks that wait on it.
     applied_index: watch::Sender<u64>,
+    progress: Progress,
+    /// Whether a task has waited for `slot` for [`LOCK_WAIT_MAX`], and none has got it since.
+    is_lock_slow: AtomicBool,
     revision: AtomicU64,
     compacted_revision: AtomicU64,
     indexes: ArcSwap<Indexes>,
@@ -206,6 +210,11 @@ impl StateHandle {
     /// Returns the log index of the last applied entry.
     pub(crate) fn applied_index(&self) -> u64 {
         self.0.applied.load(Ordering::Acquire)
+    }
+
+    /// Returns the count that also advances within an entry.
+    pub(crate) fn progress(&self) -> &Progress {
+        &self.0.progress
     }
 
     /// Returns [`State::revision`] as of the last applied entry.
@@ -448,6 +457,11 @@ impl StateHandle {
         self.lock_unchecked().state().map(read)
     }
 
+    /// Like [`StateHandle::with_state`], but returns `None` instead of waiting for a long entry.
+    pub(crate) fn try_with_state<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
+        self.0.slot.try_lock_for(LOCK_WAIT_MAX)?.state().map(read)
+    }
+
     /// Calls `read` on the published view if that is current, or else like [`StateHandle::with_state`].
     /// It makes no later batch publish one.
     pub(crate) fn peek<T>(&self, read: impl FnOnce(&State) -> T) -> Option<T> {
@@ -638,8 +652,16 @@ impl StateHandle {
     /// A large delete holds the lock for seconds. Its waiters must not occupy every worker thread,
     /// because heartbeats would stop.
     fn lock_unchecked(&self) -> StateGuard<'_> {
-        let slot = &self.0.slot;
-        let guard = slot.try_lock_for(LOCK_WAIT_MAX).unwrap_or_else(|| in_place(|| slot.lock()));
+        let Shared { slot, is_lock_slow, .. } = &*self.0;
+        // The waits of many tasks would add up.
+        let wait =
+            || (!is_lock_slow.load(Ordering::Relaxed)).then(|| slot.try_lock_for(LOCK_WAIT_MAX))?;
+        let guard = slot.try_lock().or_else(wait).unwrap_or_else(|| {
+            is_lock_slow.store(true, Ordering::Relaxed);
+            let guard = in_place(|| slot.lock());
+            is_lock_slow.store(false, Ordering::Relaxed);
+            guard
+        });
         StateGuard { guard, has_failed: &self.0.has_failed }
     }
 

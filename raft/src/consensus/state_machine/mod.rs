@@ -13,12 +13,15 @@ mod values;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hearthdb_io::codec::CodecError;
+use hearthdb_io::threads::blocking::in_place;
 use hearthdb_state::command::DecodedCommand;
 use hearthdb_state::command::reply::Reply;
 use hearthdb_state::state::contents::State;
 use hearthdb_state::state::history::Changes;
+use hearthdb_state::state::indexes::Indexes;
 use hearthdb_state::state::value_reads::ReadMode;
 use hearthdb_state::types::raft::{Entry, StoredMembership, TypeConfig};
 use hearthdb_state::types::write_outcome::CommittedWrite;
@@ -30,6 +33,7 @@ use hearthdb_storage::log::LogStore;
 use openraft::EntryPayload;
 use openraft::async_runtime::WatchReceiver;
 use openraft::storage::ApplyResponder;
+use tokio::time::Instant;
 
 pub(crate) use crate::consensus::state_machine::handle::StateHandle;
 use crate::consensus::state_machine::metrics::StateMetrics;
@@ -38,6 +42,8 @@ use crate::consensus::state_machine::slot::Slot;
 /// Size of the changes after which a batch ends early. Small commands can make large changes, which
 /// stay in memory until the value log is written.
 const BATCH_CHANGE_BYTES_MAX: u64 = 4 << 20;
+/// After this time, the rest of a batch is applied off the runtime, so that heartbeats continue.
+const ON_RUNTIME_TIME_MAX: Duration = Duration::from_millis(20);
 
 /// A log entry whose commands are decoded.
 pub(crate) struct DecodedEntry {
@@ -88,6 +94,7 @@ impl StateMachine {
         handle.with_state(|state| metrics.observe(state));
         let mut changes = Changes::default();
         changes.reads.mode = ReadMode::Deferred;
+        changes.progress = handle.progress().clone();
         Self {
             handle,
             log,
@@ -137,7 +144,7 @@ impl StateMachine {
             if !self.had_ordinary_write {
                 self.handle.withdraw_rare_view();
             }
-            let ordinary_writes = self.changes.ordinary_writes;
+            let (ordinary_writes, started) = (self.changes.ordinary_writes, Instant::now());
             let end_max = state.history.log.end() + BATCH_CHANGE_BYTES_MAX;
             let (count, mut entries) = (batch.len(), batch.drain(..));
             while state.history.log.end() < end_max
@@ -149,7 +156,7 @@ impl StateMachine {
                 let compacted_revision = state.compacted_revision().max(1);
                 // A hold that follows a compaction in the same entry has not been overridden.
                 let was_held = state.history_hold_ms(state.clock_ms).is_some();
-                let applied = apply_entry(state, entry, &mut self.changes);
+                let applied = apply_entry(state, entry, &mut self.changes, started);
                 let outcomes = applied.inspect_err(|_| self.handle.mark_failed())?;
                 let bytes = (state.history.log.end() - start).max(bytes as u64);
                 self.handle.count_applied(commands as u64, bytes);
@@ -199,6 +206,11 @@ impl StateMachine {
     }
 }
 
+/// Returns the size above which a command is checked and applied off the runtime. Each index reads its rows again.
+pub(crate) fn quick_command_bytes_max(indexes: &Indexes) -> usize {
+    (256 << 10) / (1 + indexes.per_row_max())
+}
+
 /// Returns the number of commands in `entry`, counting any other entry as one, and their size.
 fn entry_size(entry: &Entry) -> (usize, usize) {
     match &entry.payload {
@@ -208,7 +220,7 @@ fn entry_size(entry: &Entry) -> (usize, usize) {
 }
 
 /// Applies one log entry to `state`, adds its events to `changes`, and returns the outcome of each
-/// of its commands.
+/// of its commands. `started` is the time since which this thread has not yielded to its runtime.
 ///
 /// # Errors
 /// See [`State::apply_command`]. Also fails if a command could not be decoded.
@@ -216,16 +228,29 @@ pub(crate) fn apply_entry(
     state: &mut State,
     DecodedEntry { entry, commands }: DecodedEntry,
     changes: &mut Changes,
+    started: Instant,
 ) -> io::Result<Vec<CommittedWrite>> {
     let Entry { log_id, payload } = entry;
     let mut outcomes = Vec::new();
     match payload {
         EntryPayload::Normal(batch) => {
             outcomes.reserve_exact(batch.len());
-            for command in commands? {
+            let bytes_max = quick_command_bytes_max(&state.indexes);
+            let is_quick = |command: &DecodedCommand| {
+                command.encoded_bytes <= bytes_max && started.elapsed() < ON_RUNTIME_TIME_MAX
+            };
+            let mut apply = |command| {
                 let outcome = state.apply_command(log_id, command, changes)?;
                 changes.reads.finish_command(outcomes.len(), &outcome.reply);
                 outcomes.push(outcome);
+                io::Result::Ok(())
+            };
+            let mut commands = commands?.into_iter().peekable();
+            while let Some(command) = commands.next_if(is_quick) {
+                apply(command)?;
+            }
+            if commands.peek().is_some() {
+                in_place(|| commands.try_for_each(apply))?;
             }
         }
         EntryPayload::Membership(membership) => state.apply_membership(log_id, membership),

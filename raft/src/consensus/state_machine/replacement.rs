@@ -285,7 +285,12 @@ impl Replacer {
             for entry in entries {
                 let mut changes = Changes::default();
                 changes.reads.mode = ReadMode::Deferred;
-                apply_entry(state, DecodedEntry::new(entry), &mut changes)?;
+                apply_entry(
+                    state,
+                    DecodedEntry::new(entry),
+                    &mut changes,
+                    tokio::time::Instant::now(),
+                )?;
                 let value_log = &mut state.history.log;
                 if value_log.unfinished_tail().buffered_bytes() > BUFFERED_BYTES_MAX {
                     value_log.seal();

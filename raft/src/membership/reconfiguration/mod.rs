@@ -238,6 +238,9 @@ impl MembershipManager {
             Ok(Ok(Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(error))))) => {
                 Err(ChangeError::Impossible(error.to_string()))
             }
+            Ok(Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))))) => {
+                Err(ChangeError::OutcomeUnknown("the leader lost contact with a quorum".to_owned()))
+            }
             Ok(Ok(Err(error))) => Err(ChangeError::OutcomeUnknown(error.to_string())),
             Ok(Err(error)) => Err(ChangeError::OutcomeUnknown(error.to_string())),
             Err(_) => Err(ChangeError::OutcomeUnknown(

@@ -63,6 +63,12 @@ impl RaftStore {
         ((*committed_membership(&self.raft)).clone(), (*latest_membership(&self.raft)).clone())
     }
 
+    /// Decides in place of the defragmenter, which does not run in a simulation.
+    pub(crate) fn set_memory_pressure(&self, is_short: bool, are_writes_paused: bool) {
+        self.state.memory_pressure().set_short(is_short);
+        self.state.memory_pressure().set_writes_paused(are_writes_paused);
+    }
+
     pub(crate) fn log_backlog_frames(&self) -> usize {
         self.log.backlog_frames()
     }

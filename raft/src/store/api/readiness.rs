@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hearthdb_state::types::raft::TypeConfig;
 use openraft::Instant as _;
+use openraft::async_runtime::WatchReceiver;
 use openraft::metrics::RaftMetrics;
 
 use crate::consensus::read_index::is_quorum;
@@ -18,6 +19,8 @@ const LEADER_CONTACT_AGE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for contacting the leader if it has not responded recently. Shorter than a load
 /// balancer's health check timeout.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+/// A batch of entries is *long* if it advances for this time without ending.
+const LONG_ENTRY_TIME: Duration = Duration::from_millis(50);
 
 impl RaftStore {
     /// Returns the name and the result of each readiness check. The store is ready if all pass.
@@ -71,18 +74,38 @@ impl RaftStore {
 
     /// Returns the reason why this node cannot reach a leader, or `None` if it can. The known leader
     /// changes only with an election, which needs a quorum, so it does not show that the quorum is
-    /// lost.
+    /// lost. It takes no view, because a long entry holds the lock of the state.
     pub async fn leader_contact_error(&self) -> Option<String> {
-        match tokio::time::timeout(
-            LEADER_TIMEOUT,
-            self.bounded_staleness_view(LEADER_CONTACT_AGE_MAX),
-        )
-        .await
-        {
-            // The `state` check reports quarantine.
-            Ok(Ok(_) | Err(ReadError::Quarantined(_))) => None,
-            Ok(Err(error)) => Some(error.to_string()),
-            Err(_) => Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}")),
+        let staleness = self.read_barrier.freshness.staleness_max();
+        if staleness.is_some_and(|age| age <= LEADER_CONTACT_AGE_MAX) {
+            return None;
+        }
+        tokio::select! {
+            biased;
+            result = self.catch_up_ungated() => match result {
+                // The `state` check reports quarantine.
+                Ok(()) | Err(ReadError::Quarantined(_)) => None,
+                Err(error) => Some(error.to_string()),
+            },
+            () = self.wait_for_long_entry_with_quorum() => None,
+            () = tokio::time::sleep(LEADER_TIMEOUT) => {
+                Some(format!("no leader with a quorum responded within {LEADER_TIMEOUT:?}"))
+            }
+        }
+    }
+
+    /// Returns once this node, which has a leader, is seen to advance within an entry. No read index can be
+    /// reached before that entry ends, on any node.
+    async fn wait_for_long_entry_with_quorum(&self) {
+        loop {
+            let (applied, steps) = (self.state.applied_index(), self.state.progress().steps());
+            tokio::time::sleep(LONG_ENTRY_TIME).await;
+            if self.state.progress().steps() != steps
+                && self.state.applied_index() == applied
+                && self.leader_with_quorum(&self.raft.metrics().borrow_watched().clone()).is_some()
+            {
+                return;
+            }
         }
     }
 

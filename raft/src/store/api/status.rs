@@ -131,9 +131,10 @@ impl RaftStore {
         self.cluster_status().await.members
     }
 
-    /// Returns whether some retained changes are known to be unreadable on this node.
+    /// Returns whether some retained changes are known to be unreadable on this node. It is for
+    /// probes, so it returns false instead of waiting for a long entry.
     pub fn is_history_damaged(&self) -> bool {
-        history::damaged_revision(&self.state).is_some()
+        self.state.try_with_state(|state| state.history.damaged_revision().is_some()) == Some(true)
     }
 
     /// Returns the free space in bytes on the data directory's disk.

@@ -113,6 +113,25 @@ impl RaftStore {
         self.linearize(|| self.read_barrier.catch_up()).await
     }
 
+    /// Like [`RaftStore::catch_up_with_leader`], but does not wait for the removal of expired keys.
+    pub(super) async fn catch_up_ungated(&self) -> Result<(), ReadError> {
+        self.linearize(|| self.read_barrier.catch_up_ungated()).await
+    }
+
+    /// Returns a view whose sessions and tokens are linearizable. It does not wait for the removal of expired
+    /// keys, which slow disks can delay for longer than the TTL of a session.
+    ///
+    /// # Errors
+    /// See [`RaftStore::linearizable_view`].
+    pub async fn session_view(&self) -> Result<View, ReadError> {
+        self.catch_up_ungated().await?;
+        if self.state.is_confirmed() {
+            self.unchecked_view()
+        } else {
+            self.linearizable_view().await
+        }
+    }
+
     /// Calls `read` on this node's latest state, even if the node is quarantined. Unlike a view, this does
     /// not make the next writes copy their paths through the trees. They may wait, so `read` must be brief.
     ///

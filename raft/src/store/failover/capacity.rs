@@ -118,7 +118,7 @@ impl CapacityMonitor {
         // Durations are counted in checks, so that a pause of the process is not a stall.
         let (mut blocked_for, mut low_for) = (Duration::ZERO, Duration::ZERO);
         let (mut last_applied, mut transferred_at) = (0, None::<Instant>);
-        let mut tried = Vec::new();
+        let (mut last_steps, mut tried) = (0, Vec::new());
         loop {
             tick.tick().await;
             if checkpoints.last_position().is_discarded {
@@ -133,7 +133,9 @@ impl CapacityMonitor {
                 if condition { duration + CHECK_INTERVAL } else { Duration::ZERO }
             };
             let is_behind = committed.is_some_and(|id| id.index > applied);
-            blocked_for = count(blocked_for, is_behind && applied == previous);
+            let steps = state.progress().steps();
+            let has_stepped = std::mem::replace(&mut last_steps, steps) != steps;
+            blocked_for = count(blocked_for, is_behind && applied == previous && !has_stepped);
             low_for = count(low_for, disk.is_low());
             let is_blocked = self.record_blocked_apply(blocked_for);
             let lacks_state = !state.has_state();
@@ -181,7 +183,7 @@ impl CapacityMonitor {
         }
     }
 
-    /// Records for how long nothing was applied, and returns whether that is a stall.
+    /// Records for how long no step of an entry was applied, and returns whether that is a stall.
     fn record_blocked_apply(&self, duration: Duration) -> bool {
         let stall = &self.reporter.stall;
         let was_stalled = stall.apply_stalled_for().is_some();

@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use hearthdb_io::sys::anonymous_memory_bytes;
+use hearthdb_io::headroom::Headroom;
 use hearthdb_io::threads::background::{Priority, run_with_priority};
 use hearthdb_io::threads::blocking::in_place;
 use hearthdb_state::state::contents::State;
@@ -64,34 +64,13 @@ fn step_bytes(memory_bytes_max: u64, used_bytes: u64) -> u64 {
     (memory_bytes_max / 16).min(used_bytes / 2).max(STEP_BYTES_MIN)
 }
 
-/// The memory that the process has left.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Headroom {
-    /// At least the whole reserve.
-    Enough,
-    /// At least half of the reserve, which is more than the copies of a round need.
-    Low,
-    Critical,
-}
-
-impl Headroom {
-    /// Returns the headroom of a process that takes `bytes`.
-    fn of(bytes: u64, limit_bytes: u64) -> Self {
-        let reserve_bytes = (limit_bytes / 4).min(128 << 20).max(limit_bytes / 8);
-        match limit_bytes.checked_sub(bytes) {
-            Some(free_bytes) if free_bytes >= reserve_bytes => Self::Enough,
-            Some(free_bytes) if free_bytes >= reserve_bytes / 2 => Self::Low,
-            _ => Self::Critical,
-        }
-    }
-
-    /// Returns whether writes that have outrun the rounds must pause.
-    fn pauses_writes(self, views: &HeldViews) -> bool {
-        match self {
-            Self::Enough => false,
-            Self::Low => !views.is_any_held(),
-            Self::Critical => true,
-        }
+/// Returns whether writes that have outrun the rounds must pause. Half of the reserve is more than the
+/// copies of a round need.
+fn pauses_writes(headroom: Headroom, views: &HeldViews) -> bool {
+    match headroom {
+        Headroom::Enough => false,
+        Headroom::Low => !views.is_any_held(),
+        Headroom::Critical => true,
     }
 }
 
@@ -231,7 +210,7 @@ impl Defragmenter {
         let excess_bytes =
             (usage.used_bytes + returnable_bytes).saturating_sub(self.memory_bytes_max);
         let has_excess = excess_bytes > work_allowance_bytes(self.memory_bytes_max);
-        let headroom = if has_excess { self.headroom() } else { Headroom::Enough };
+        let headroom = Headroom::measure(self.memory_limit_bytes.filter(|_| has_excess), 0);
         let is_short = headroom != Headroom::Enough;
         if !(is_short && is_due) {
             gaps.allocated_bytes = usage.allocated_bytes();
@@ -240,7 +219,7 @@ impl Defragmenter {
         drop(gaps);
 
         let views = self.state.held_views();
-        let is_paused = written_bytes > step_bytes && headroom.pauses_writes(views);
+        let is_paused = written_bytes > step_bytes && pauses_writes(headroom, views);
         let pressure = self.state.memory_pressure();
         pressure.set_writes_paused(is_paused);
         self.short.set(is_short.into());
@@ -255,11 +234,6 @@ impl Defragmenter {
             in_place(|| views.abort_all(reason));
         }
         is_due
-    }
-
-    fn headroom(&self) -> Headroom {
-        let Some(limit_bytes) = self.memory_limit_bytes else { return Headroom::Enough };
-        anonymous_memory_bytes().map_or(Headroom::Enough, |bytes| Headroom::of(bytes, limit_bytes))
     }
 
     /// Makes some moves, and returns whether any are left.
@@ -353,7 +327,7 @@ mod tests {
         for (limit_mib, low_mib, critical_mib) in
             [(256, 192, 224), (512, 384, 448), (1024, 896, 960), (4096, 3584, 3840)]
         {
-            let pauses = |mib: u64| Headroom::of(mib << 20, limit_mib << 20).pauses_writes(&views);
+            let pauses = |mib: u64| pauses_writes(Headroom::of(mib << 20, limit_mib << 20), &views);
             assert!(!pauses(low_mib) && pauses(low_mib + 1));
             let _backup = views.hold(State::default());
             assert!(!pauses(critical_mib) && pauses(critical_mib + 1) && pauses(limit_mib + 1));

@@ -129,6 +129,9 @@ impl RpcServer {
             RequestV1::ReadIndex { .. } => {
                 ResponseV1::ReadIndex(self.read_index.request_index().await)
             }
+            RequestV1::UngatedReadIndex { sender_vote } => ResponseV1::ReadIndex(
+                self.read_index.ungated_index(Some((from, sender_vote))).await,
+            ),
             RequestV1::CurrentVote => self.report_vote(),
             RequestV1::Status => ResponseV1::Status(Box::new(self.status.report())),
             RequestV1::Capacity => ResponseV1::Capacity(self.status.capacity()),

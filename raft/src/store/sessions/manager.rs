@@ -15,6 +15,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, MissedTickBehavior};
 
+use crate::clock::cluster_clock::BootTime;
 use crate::consensus::proposer::Proposer;
 use crate::consensus::read_index::ReadIndex;
 use crate::consensus::state_machine::{Raft, StateHandle};
@@ -91,21 +92,15 @@ impl SessionManager {
         ids: &[u64],
         forwarder: Option<(u64, VoteV1)>,
     ) -> Option<Vec<u64>> {
-        let missing = self.tracker.renew(ids, || {
-            self.state.with_state(|state| {
-                let sessions = ids.iter().map(|id| state.session(*id));
-                sessions.map(|found| found.map(revision_and_ttl)).collect()
-            })
-        })?;
+        // A session leaves the state before it leaves the table, so a closed one cannot be added again. The
+        // state is locked first, because a long entry would otherwise block every user of the table.
+        let missing = self.state.with_state(|state| {
+            self.tracker.renew(ids, |id| state.session(id).map(revision_and_ttl))
+        })??;
         // Confirm leadership, because a leader deposed before the renewals started must not
         // acknowledge them. Being deposed later is harmless: the next leader restarts every
         // session's full TTL.
-        let is_confirmed = forwarder.is_some_and(|(node, vote)| {
-            self.read_index.index_for_follower_vote(node, vote).is_some()
-        });
-        if !is_confirmed {
-            self.read_index.request_index().await.ok()?;
-        }
+        self.read_index.ungated_index(forwarder).await.ok()?;
         self.metrics.renewed_sessions.inc_by((ids.len() - missing.len()) as u64);
         Some(missing)
     }
@@ -171,12 +166,17 @@ impl SessionManager {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut newest, mut last_tick, mut was_healthy) = (0, Instant::now(), true);
         loop {
+            let slept_at = BootTime::now();
             tick.tick().await;
+            let was_paused = BootTime::now().duration_since(slept_at) > QUORUM_SILENCE_MAX;
             self.track_new_sessions(&mut newest).await?;
             self.prune_closed_sessions().await?;
             let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
-            match (was_healthy, self.is_healthy()) {
+            match (was_healthy, !was_paused && self.is_healthy()) {
                 (_, false) => was_healthy = false,
+                // An outage lasts until the gate opens, because a restarted node serves no client before.
+                // A gate that slow removals have closed is no outage: renewals do not wait for it.
+                (false, true) if !self.proposer.expiry_gate.is_open() => {}
                 (false, true) => {
                     was_healthy = true;
                     self.tracker.renew_all();
@@ -245,9 +245,7 @@ impl SessionManager {
         let has_quorum = metrics
             .last_quorum_acked
             .is_some_and(|at| at.into_inner().elapsed() <= QUORUM_SILENCE_MAX);
-        (is_sole_voter || has_quorum)
-            && self.stall_detector.stalled_for().is_none()
-            && self.proposer.expiry_gate.is_open()
+        (is_sole_voter || has_quorum) && self.stall_detector.stalled_for().is_none()
     }
 
     /// Proposes the removal of expired sessions in batches of limited size.

@@ -12,7 +12,7 @@
 //! - A new leader resets every session to its full TTL, starting once it has applied all earlier
 //!   entries.
 //! - The session clock stops while the leader's process is paused, its disk is stalled, or it
-//!   cannot reach a majority. After the latter two, all sessions are reset to their full TTL.
+//!   cannot reach a majority. Afterwards, all sessions are reset to their full TTL.
 //! - A session cannot be renewed once its expiry has been proposed.
 //! - Deadlines and expiries name a session by its created revision, so they never affect a later
 //!   session with the same ID.

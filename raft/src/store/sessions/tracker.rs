@@ -79,22 +79,17 @@ impl SessionTracker {
     }
 
     /// Renews the sessions `ids`. Returns those that have ended or are expiring, or `None` if this
-    /// node is not the leader. `look_up` returns their created revisions and TTLs.
+    /// node is not the leader. `look_up` returns a session's created revision and TTL.
     pub(super) fn renew(
         &self,
         ids: &[u64],
-        look_up: impl FnOnce() -> Option<Vec<Option<(u64, Duration)>>>,
+        look_up: impl Fn(u64) -> Option<(u64, Duration)>,
     ) -> Option<Vec<u64>> {
         let mut table = self.lock();
         let table = table.as_mut()?;
-        // Look up the sessions under the lock. A session leaves the state before it leaves this
-        // table, so a closed one cannot be re-added.
-        let sessions = look_up()?;
-        assert_eq!(sessions.len(), ids.len(), "every ID must have a result");
-        let ended = ids.iter().zip(sessions).filter(|(_, session)| {
-            !session.is_some_and(|(revision, ttl)| table.renew(revision, ttl))
-        });
-        Some(ended.map(|(id, _)| *id).collect())
+        let is_ended =
+            |id: &u64| !look_up(*id).is_some_and(|(revision, ttl)| table.renew(revision, ttl));
+        Some(ids.iter().copied().filter(is_ended).collect())
     }
 
     /// Returns the remaining part of a session's `ttl`, or `None` if this node is not the leader.
@@ -210,7 +205,7 @@ mod tests {
 
     fn renew(sessions: &SessionTracker, id: u64, ttl: Option<Duration>) -> Option<bool> {
         let session = ttl.map(|ttl| (id, ttl));
-        Some(sessions.renew(&[id], || Some(vec![session]))?.is_empty())
+        Some(sessions.renew(&[id], |_| session)?.is_empty())
     }
 
     #[test]
@@ -243,7 +238,7 @@ mod tests {
         let sessions = with_two_sessions();
         assert_eq!(run_ticks(&sessions, 2 * SECOND), [(1200, 1)]);
         // While its expiry is in flight, session 1 is closed, and opened again at revision 9.
-        let ended = sessions.renew(&[1], || Some(vec![Some((9, 5 * SECOND))]));
+        let ended = sessions.renew(&[1], |_| Some((9, 5 * SECOND)));
         assert_eq!(ended, Some(vec![]));
         sessions.remove(1);
         assert_eq!(run_ticks(&sessions, 6 * SECOND), [(1200, 2), (5200, 9)]);

@@ -22,6 +22,7 @@ use crate::state::event::{Change, Event, EventId, LOCK_PREFIX};
 use crate::state::indexes::writes::IndexedRows;
 use crate::state::memory;
 use crate::state::past_reads::{PastReads, Window};
+use crate::state::progress::Progress;
 use crate::state::record::{Metadata, PinnedRecord, Record, RecordV1, ValueV1};
 use crate::state::terms::Terms;
 use crate::state::value_reads::ValueReads;
@@ -295,6 +296,7 @@ impl History {
         for mut chunk in std::mem::take(&mut changes.closed) {
             self.commit_chunk(&mut chunk, changes.revision, clock_ms, &mut changes.events);
             changes.omit_old_events();
+            changes.progress.step();
         }
         self.commit_chunk(&mut changes.open, changes.revision, clock_ms, &mut changes.events);
         self.log.finish_revision();
@@ -496,12 +498,14 @@ pub struct Changes {
     pub(crate) omitted_events: Vec<OmittedEvents>,
     /// Number of commands applied so far that were not part of a bulk request.
     pub ordinary_writes: u64,
+    pub progress: Progress,
 }
 
 impl Changes {
     /// Starts a command, which gets `revision` if it changes data.
     pub(crate) fn begin_revision(&mut self, revision: u64) {
         self.revision = revision;
+        self.progress.step();
         self.roll_back();
     }
 
@@ -555,6 +559,7 @@ impl Changes {
         previous: Option<&Record>,
     ) -> Record {
         self.is_modified = true;
+        self.progress.step();
         let mut form = ValueV1::new(key, value, inline_bytes_max);
         if !has_history(key) {
             self.unlogged.push((key.clone(), previous.cloned()));
@@ -584,6 +589,7 @@ impl Changes {
     /// Records that `key` is removed.
     pub(super) fn remove(&mut self, log: &ValueLog, key: Key, previous: Record, removal: Removal) {
         self.is_modified = true;
+        self.progress.step();
         if has_history(&key) {
             if self.open.bytes.len() >= chunk_bytes() {
                 self.closed.push(self.open.close());

@@ -3,7 +3,6 @@
 use std::num::NonZeroU64;
 
 use hearthdb_io::threads::blocking::in_place;
-use hearthdb_model::index::IndexLimits;
 use smol_str::SmolStr;
 
 use crate::command::key::Key;
@@ -160,6 +159,7 @@ impl State {
         // The keys stay dirty: checkpointing an unchanged key is harmless.
         self.change_many(changes.undo_log().count(), |state| {
             for (key, previous) in changes.undo_log() {
+                changes.progress.step();
                 if let Some(previous) = previous {
                     let undone = state.keys.insert(previous);
                     state.track_change(undone.as_ref(), previous);
@@ -174,8 +174,9 @@ impl State {
     /// Runs `change`, which affects this number of `keys` and their index entries. If that takes
     /// long, the thread's other tasks move to another, so that heartbeats continue.
     fn change_many(&mut self, keys: usize, change: impl FnOnce(&mut Self)) {
-        let row_indexes = self.indexes.iter().len().min(IndexLimits::LATEST.row_indexes_max);
-        if keys * (1 + row_indexes) > PREFIX_KEYS_MAX {
+        /// The rows and index entries that take about 20 ms.
+        const QUICK_ENTRIES_MAX: usize = 10_000;
+        if keys * (1 + self.indexes.per_row_max()) > QUICK_ENTRIES_MAX {
             in_place(|| change(self))
         } else {
             change(self)

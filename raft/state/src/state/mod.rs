@@ -51,6 +51,7 @@ pub mod once;
 pub(crate) mod past_reads;
 pub mod policy;
 pub mod prefetch;
+pub mod progress;
 pub mod query;
 pub mod record;
 mod row;

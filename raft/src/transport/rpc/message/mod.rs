@@ -161,6 +161,10 @@ pub(crate) enum RequestV1<'a> {
         span_id: u64,
         state: &'a str,
     },
+    /// A [`RequestV1::ReadIndex`] that does not wait for the removal of expired keys. Since protocol version 18.
+    UngatedReadIndex {
+        sender_vote: VoteV1,
+    },
 }
 
 impl RequestV1<'_> {
@@ -168,6 +172,7 @@ impl RequestV1<'_> {
     pub(crate) fn min_protocol_version(&self) -> u16 {
         match self {
             Self::CapacityV2 | Self::WriteTracedV2 { .. } => 17,
+            Self::UngatedReadIndex { .. } => 18,
             _ => PROTOCOL_VERSION_MIN,
         }
     }

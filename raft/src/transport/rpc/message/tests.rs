@@ -168,6 +168,7 @@ fn requests() -> Samples<RequestV1<'static>> {
         ("session time left", RequestV1::SessionTimeLeft { id: 258 }),
         ("capacity", RequestV1::Capacity),
         ("capacity 2", RequestV1::CapacityV2),
+        ("ungated read index", RequestV1::UngatedReadIndex { sender_vote: VOTE }),
         ("connectivity", RequestV1::Connectivity),
         ("claim member", RequestV1::ClaimMember { name: "n1" }),
         (

@@ -30,6 +30,11 @@ fn serving(named: &[Arc<Index>]) -> Option<&Arc<Index>> {
 }
 
 impl Indexes {
+    /// Returns an upper bound on the number of indexes that have one row.
+    pub fn per_row_max(&self) -> usize {
+        self.by_name.len().min(IndexLimits::LATEST.row_indexes_max)
+    }
+
     /// Returns the indexes by name. A replacement follows the index that it replaces.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Arc<Index>> {
         self.by_name.iter()

@@ -117,6 +117,7 @@ impl State {
         }
         let mut failures = BTreeMap::new();
         for ((id, key), (index, error)) in rows {
+            changes.progress.step();
             let conflict = match error {
                 Some(error) => self.get(&key).map(|_| Conflict::InvalidValue(error.to_string())),
                 None if !index.definition.is_unique() => None,
