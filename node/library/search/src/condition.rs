@@ -12,6 +12,17 @@ use crate::column::{Column, NULL, part_type};
 use crate::definition::{Definition, NAME_POSITION};
 use crate::run::misuse;
 
+/// Maximum number of values in all conditions of a request.
+const VALUES_MAX: usize = 100_000;
+
+pub(crate) fn check_value_count(count: usize) -> Result<()> {
+    (count <= VALUES_MAX).ok_or_else(|| {
+        let detail =
+            format!("the conditions of the search have over {VALUES_MAX} values. Use fewer");
+        Error::new(Code::InvalidParameter, detail)
+    })
+}
+
 /// The terms from one up to, but excluding, another.
 pub(crate) type TermRange = Range<Vec<u8>>;
 
@@ -122,7 +133,9 @@ impl TypedColumn {
     }
 
     pub(crate) fn one_of(&self, values: impl IntoIterator<Item: Serialize>) -> Result<Condition> {
-        let terms = values.into_iter().map(|value| self.term(&value));
+        let terms = (1..)
+            .zip(values)
+            .map(|(count, value)| check_value_count(count).and_then(|()| self.term(&value)));
         Ok(self.any_of(terms.collect::<Result<_>>()?))
     }
 

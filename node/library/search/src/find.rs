@@ -5,11 +5,11 @@ use std::marker::PhantomData;
 
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
-use hearthdb_store::{Bounds, Name, Result, Store, ToName};
+use hearthdb_store::{Bounds, Code, Error, Name, Result, Store, ToName};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::condition::{Condition, Order, TypedColumn};
+use crate::condition::{Condition, Order, TypedColumn, check_value_count};
 use crate::cursor::{Place, Sorting};
 use crate::definition::{Definition, NAME_POSITION};
 use crate::file::select::Request;
@@ -18,6 +18,8 @@ use crate::query::Query;
 use crate::run::{Filter, misuse, run};
 
 const DEFAULT_LIMIT: usize = 20;
+/// Maximum number of conditions, and of orders.
+const PARTS_MAX: usize = 1000;
 
 /// A request from [`Search::list`](crate::Search::list) or [`Search::find`](crate::Search::find).
 ///
@@ -32,9 +34,9 @@ pub struct Find<'a, T, K = String> {
     scope: Option<String>,
     text: Option<String>,
     as_you_type: bool,
-    conditions: Vec<Result<Condition>>,
+    conditions: Result<Vec<Condition>>,
     filters: Vec<Filter<'a, T>>,
-    orders: Vec<Result<Order>>,
+    orders: Result<Vec<Order>>,
     is_reverse: bool,
     cursor: String,
     offset: usize,
@@ -50,9 +52,9 @@ impl<'a, T, K> Find<'a, T, K> {
             scope,
             text: None,
             as_you_type: false,
-            conditions: Vec::new(),
+            conditions: Ok(Vec::new()),
             filters: Vec::new(),
-            orders: Vec::new(),
+            orders: Ok(Vec::new()),
             is_reverse: false,
             cursor: String::new(),
             offset: 0,
@@ -105,7 +107,9 @@ impl<'a, T, K> Find<'a, T, K> {
     ///
     /// As in an index, `None` is below every value, strings sort by their bytes, and enums by their names.
     pub fn order_by(mut self, column: impl AsRef<str>) -> Self {
-        self.orders.push(Order::parse(&self.definition, column.as_ref()));
+        append(&mut self.orders, "orders", |_| {
+            Order::parse(&self.definition, column.as_ref()).map(Some)
+        });
         self
     }
 
@@ -157,9 +161,10 @@ impl<T: DeserializeOwned, K> Find<'_, T, K> {
     /// Selects the rows in which `column` is within a range, such as `10..20` or `since..`. `None` is in no
     /// range. An enum has no ranges.
     pub fn range<V: Serialize>(mut self, column: &str, values: impl Bounds<V, Value = V>) -> Self {
-        let column = TypedColumn::find::<T>(&self.definition, column);
-        let condition = column.and_then(|it| it.range(values.start_bound(), values.end_bound()));
-        self.conditions.extend(condition.transpose());
+        append(&mut self.conditions, "conditions", |_| {
+            TypedColumn::find::<T>(&self.definition, column)?
+                .range(values.start_bound(), values.end_bound())
+        });
         self
     }
 
@@ -177,12 +182,16 @@ impl<T: DeserializeOwned, K> Find<'_, T, K> {
     pub fn name_range(mut self, names: impl Bounds<K, Value: ToName<K>>) -> Self {
         let start = names.start_bound().map(name_text::<K>);
         let end = names.end_bound().map(name_text::<K>);
-        self.conditions.push(Ok(Condition::names(start, end)));
+        append(&mut self.conditions, "conditions", |_| Ok(Some(Condition::names(start, end))));
         self
     }
 
     fn with(mut self, column: &str, make: impl FnOnce(TypedColumn) -> Result<Condition>) -> Self {
-        self.conditions.push(TypedColumn::find::<T>(&self.definition, column).and_then(make));
+        append(&mut self.conditions, "conditions", |earlier| {
+            let condition = make(TypedColumn::find::<T>(&self.definition, column)?)?;
+            check_value_count(earlier.iter().chain([&condition]).map(|it| it.ranges.len()).sum())?;
+            Ok(Some(condition))
+        });
         self
     }
 }
@@ -212,9 +221,8 @@ impl<'a, T: DeserializeOwned + Send + 'a, K: Name> Find<'a, T, K> {
         }
         let parse = |text: String| Query::parse(&text, self.as_you_type, definition.language());
         let query = self.text.map(parse).transpose()?;
-        let conditions = self.conditions.into_iter().collect::<Result<Vec<_>>>()?;
-        let orders = self.orders.into_iter().collect::<Result<_>>()?;
-        let sorting = complete_orders(orders, query.is_some(), self.is_reverse);
+        let conditions = self.conditions?;
+        let sorting = complete_orders(self.orders?, query.is_some(), self.is_reverse);
         let Place { after, rows } = sorting.place(&definition, &self.cursor)?;
         let offset = self.offset.saturating_add(rows);
         let is_used = |position| {
@@ -228,7 +236,7 @@ impl<'a, T: DeserializeOwned + Send + 'a, K: Name> Find<'a, T, K> {
             definition,
             scope,
             query,
-            conditions,
+            conditions: conditions.into(),
             unconfirmed_positions,
             sorting,
             after,
@@ -251,6 +259,19 @@ impl<'a, T: DeserializeOwned + Send + 'a, K: Name> IntoFuture for Find<'a, T, K>
 impl<T, K> fmt::Debug for Find<'_, T, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Find").field("text", &self.text).finish_non_exhaustive()
+    }
+}
+
+/// Adds the part that `make` returns, which sees the earlier ones. Nothing is kept after the first error.
+fn append<P>(parts: &mut Result<Vec<P>>, kind: &str, make: impl FnOnce(&[P]) -> Result<Option<P>>) {
+    let Ok(earlier) = parts else { return };
+    match make(earlier) {
+        Ok(Some(_)) if earlier.len() == PARTS_MAX => {
+            let detail = format!("the search has over {PARTS_MAX} {kind}. Use fewer");
+            *parts = Err(Error::new(Code::InvalidParameter, detail));
+        }
+        Ok(part) => earlier.extend(part),
+        Err(error) => *parts = Err(error),
     }
 }
 

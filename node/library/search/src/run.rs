@@ -29,6 +29,8 @@ const FILTER_FIRST_ROWS: usize = 1000;
 const FILTER_GROWTH: usize = 10;
 /// Maximum size of the values that a search returns, as for the reads of a transaction.
 const RESULT_BYTES_MAX: usize = 64 << 20;
+/// The memory of a name or a term besides its bytes.
+const ITEM_BYTES: usize = 64;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) type Filter<'a, T> = Box<dyn Fn(&T) -> bool + Send + Sync + 'a>;
@@ -79,8 +81,25 @@ async fn try_page<T: DeserializeOwned, K: Name>(
     // One more name tells whether another page follows.
     request.limit = if limit == 0 { 0 } else { rows_max + 1 };
     let request = Arc::new(request);
+    let mut memory = store.backend()?.list_memory();
+    let mut hold = async |bytes| match memory.as_mut().filter(|_| bytes > UNRESERVED_BYTES_MAX) {
+        Some(memory) => {
+            // The rows have yet to be copied into a response. A wait keeps what the search has, and changes
+            // what the node has.
+            memory.check_reserve(bytes)?;
+            memory.hold(bytes, "Lower its limit, or use fewer values").await?;
+            memory.check_reserve(bytes)
+        }
+        None => Ok(()),
+    };
+    // Before the names are selected, because many searches may wait here.
+    let ranges = request.conditions.iter().flat_map(|condition| &condition.ranges);
+    let term_bytes: usize = ranges.map(|range| 2 * (ITEM_BYTES + range.start.len())).sum();
+    hold(term_bytes + request.limit * ITEM_BYTES).await?;
     let (Selected { revision, names, total, .. }, readers) =
         select_names(&caller, &request, required).await?;
+    let held_bytes = term_bytes + names.iter().map(|name| ITEM_BYTES + name.len()).sum::<usize>();
+    hold(held_bytes).await?;
     let view = caller.view_at_least(revision).await?;
     caller.authorize(Action::Read, "key", &table)?;
     local.record_read(revision);
@@ -88,7 +107,6 @@ async fn try_page<T: DeserializeOwned, K: Name>(
     let Request { definition, scope, sorting, query, .. } = &*request;
     let mut hits = Hits { entries: Vec::new(), query: query.clone(), next: None };
     let mut result_bytes = 0;
-    let mut memory = store.backend()?.list_memory();
     let name_count = names.len();
     for (position, name) in names.into_iter().enumerate() {
         if position == rows_max {
@@ -120,9 +138,7 @@ async fn try_page<T: DeserializeOwned, K: Name>(
             let detail = format!("the page has over {RESULT_BYTES_MAX} bytes. Lower its limit");
             return Err(Error::new(Code::ResultTooLarge, detail).misuse());
         }
-        if let Some(memory) = memory.as_mut().filter(|_| result_bytes > UNRESERVED_BYTES_MAX) {
-            memory.hold(result_bytes, "Lower its limit").await?;
-        }
+        hold(held_bytes + result_bytes).await?;
         if hits.entries.len() == limit {
             let name = &stored.name[definition.table.len()..];
             let cursor = || sorting.cursor(definition, name, &stored.value, offset + limit);

@@ -133,9 +133,9 @@ impl<T, K> Search<T, K> {
     /// # Errors
     /// | Code | Cause |
     /// |---|---|
-    /// | `InvalidParameter` | A column is not declared or is in no row, or a value is not of its type; the text has over 8,192 bytes, 1,024 words, or 100 occurrences of one word; or the page needs over 100,000 rows |
+    /// | `InvalidParameter` | A column is not declared or is in no row, or a value is not of its type; the text has over 8,192 bytes, 1,024 words, or 100 occurrences of one word; there are over 1,000 conditions or orders, or 100,000 values; or the page needs over 100,000 rows |
     /// | `ResultTooLarge` | The rows of the page have over 64 MiB, or do not fit in the memory of a small node |
-    /// | `Overloaded` | The index took over a second, or other searches kept it busy for the request timeout |
+    /// | `Overloaded` | The index took over a second, or other searches kept it busy for the request timeout; or the search is large, and the node is near its memory limit |
     /// | `IndexUnavailable` | This node's index is being built, lags beyond the request timeout, or has failed; or a default cannot be stored |
     /// | `Forbidden` | The principal may not read the whole table |
     /// | `Internal` | The search was not declared, or `store` is remote or used within a transaction |

@@ -421,6 +421,22 @@ fn chunks_grow_split_and_vanish() {
 }
 
 #[test]
+fn long_lists_are_written_in_parts() {
+    let directory = tempfile::tempdir().unwrap();
+    let definition = Definition { columns: &["ids[]"], ..Definition::default() };
+    let mut writer = Writer::create(directory.path(), definition, 0).unwrap();
+    let row = |first: u32| {
+        Some(format!(r#"{{"ids":{:?}}}"#, Vec::from_iter(first..first + 20_000)).into())
+    };
+    for (a, b) in [(row(0), row(10_000)), (row(5), None), (None, None)] {
+        writer.write(&[("a".into(), a), ("b".into(), b)]).unwrap();
+        writer.commit(Some(1)).unwrap();
+        verify(&writer.connection).unwrap();
+    }
+    assert_eq!(read_number(&writer.connection, "SELECT count(*) FROM postings").unwrap(), 0);
+}
+
+#[test]
 fn a_changed_posting_or_count_is_damage() {
     let directory = tempfile::tempdir().unwrap();
     let definition = Definition { columns: &["tags[]"], ..Definition::default() };

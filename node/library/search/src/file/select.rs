@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use rusqlite::Connection;
 use serde_json::Value;
@@ -34,7 +35,7 @@ pub(crate) struct Request {
     /// See [`Definition::scope`].
     pub(crate) scope: String,
     pub(crate) query: Option<Query>,
-    pub(crate) conditions: Vec<Condition>,
+    pub(crate) conditions: Arc<[Condition]>,
     /// The columns of the conditions and orders that some row must have.
     pub(crate) unconfirmed_positions: Vec<u8>,
     pub(crate) sorting: Sorting,
@@ -81,7 +82,7 @@ pub(crate) fn select(connection: &mut Connection, request: &Request) -> rusqlite
         ids.intersect(&find_text(scope, query, &prefixes)?);
     }
     // A range is cheaper once the other conditions have left few rows.
-    let mut conditions = Vec::from_iter(&request.conditions);
+    let mut conditions = Vec::from_iter(&*request.conditions);
     conditions.sort_by_key(|condition| condition.is_range);
     for condition in conditions {
         let covered = find_covered(scope, condition, &ids)?;
@@ -105,7 +106,7 @@ fn find_mismatch(scope: Scope<'_>, request: &Request) -> rusqlite::Result<Option
             return Ok(Some((position, Mismatch::Absent)));
         }
     }
-    for &Condition { position, ref unchecked_types, .. } in &request.conditions {
+    for &Condition { position, ref unchecked_types, .. } in &*request.conditions {
         let has_any = |terms: TermRange| {
             let scan = scope.scan(position, &terms, false, |_, _| Ok(ControlFlow::Break(())));
             scan.map(|is_complete| !is_complete)

@@ -20,6 +20,10 @@ use crate::definition::Definition;
 
 /// Maximum number of skipped rows that are logged, and of invalid values.
 const LOGGED_ROWS_MAX: u64 = 10;
+/// The memory of changed postings at which they are written. A delete is small, but has all terms of its row.
+const TOGGLED_BYTES_MAX: usize = 4 << 20;
+/// The memory of a changed posting, besides its term.
+const POSTING_BYTES: usize = 128;
 
 /// The changes of one call. Those of `rows` are made at once, and the others by [`Batch::finish`].
 pub(super) struct Batch<'a> {
@@ -34,6 +38,7 @@ pub(super) struct Batch<'a> {
     delete_row: Statement<'a>,
     /// The IDs that enter or leave each posting.
     toggled_ids: BTreeMap<PostingKey, Vec<u32>>,
+    toggled_bytes: usize,
     /// For each position, the change in the number of rows that have its field.
     field_counts: BTreeMap<u8, i64>,
     deleted_texts: Vec<i64>,
@@ -64,6 +69,7 @@ impl<'a> Batch<'a> {
             invalid_values,
             scope_ids: BTreeMap::new(),
             toggled_ids: BTreeMap::new(),
+            toggled_bytes: 0,
             field_counts: BTreeMap::new(),
             deleted_texts: Vec::new(),
             inserted_texts: Vec::new(),
@@ -98,7 +104,7 @@ impl<'a> Batch<'a> {
         let values = [id.into(), new.present.into()].into_iter().chain(blobs.map(SqlValue::Blob));
         self.put_row.execute(params_from_iter(values))?;
         for (row, change) in old.iter().map(|old| (old, -1)).chain([(&new, 1)]) {
-            self.toggle(row);
+            self.toggle(row)?;
             row.count_fields(&mut self.field_counts, change);
         }
         if let Some(value) = value.filter(|_| scope_id != SKIPPED_SCOPE_ID)
@@ -149,7 +155,7 @@ impl<'a> Batch<'a> {
 
     fn remove(&mut self, row: &StoredRow) -> anyhow::Result<()> {
         self.delete_row.execute([row.id])?;
-        self.toggle(row);
+        self.toggle(row)?;
         row.count_fields(&mut self.field_counts, -1);
         self.size.rows -= 1;
         match split_row_id(row.id).0 {
@@ -183,15 +189,22 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds a row to its postings, or removes it. Doing both leaves a posting unchanged.
-    fn toggle(&mut self, row: &StoredRow) {
+    fn toggle(&mut self, row: &StoredRow) -> rusqlite::Result<()> {
         let (scope_id, id) = split_row_id(row.id);
         for (position, term) in row.postings() {
             let key = (scope_id, position, term.to_vec(), Block::number_of(id));
             let ids = self.toggled_ids.entry(key).or_default();
+            self.toggled_bytes +=
+                if ids.is_empty() { POSTING_BYTES + term.len() } else { size_of_val(&id) };
             if ids.pop_if(|last| *last == id).is_none() {
                 ids.push(id);
             }
+            if self.toggled_bytes > TOGGLED_BYTES_MAX {
+                postings::toggle(self.connection, &std::mem::take(&mut self.toggled_ids))?;
+                self.toggled_bytes = 0;
+            }
         }
+        Ok(())
     }
 
     fn replace_text(&mut self, id: i64, has_text: bool, value: &Value) {

@@ -43,6 +43,25 @@ async fn ranks_filters_and_highlights() -> Result<()> {
 }
 
 #[tokio::test]
+async fn conditions_values_and_orders_are_limited() -> Result<()> {
+    const USERS: Search<Note, u64> = Search::new(NOTES, &[]).columns(&["user"]);
+    let app = || declare(App::new("test", "0"), USERS);
+    let cluster = Cluster::start_with(1, app, config()).await.unwrap();
+    let store = cluster.store(0);
+    store.put(NOTES.key(1), &note(200_000, "")).await?;
+    let list = || USERS.list(&store);
+    let conditions = |count| (0..count).fold(list(), |it, user| it.not_equal("user", user));
+    let orders = |count| (0..count).fold(list(), |it, _| it.order_by("user"));
+    assert_eq!((conditions(1000).await?.len(), orders(1000).await?.len()), (1, 1));
+    assert_fails(conditions(1001).await, Code::InvalidParameter, "over 1000 conditions");
+    assert_fails(orders(1001).await, Code::InvalidParameter, "over 1000 orders");
+    for find in [list().none_of("user", 0..u64::MAX), conditions(1).none_of("user", 0..100_000)] {
+        assert_fails(find.await, Code::InvalidParameter, "over 100000 values");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn no_text_is_a_syntax_error() -> Result<()> {
     let parts =
         "\" \" - - * ( ) : ^ + , ' \0 \\ { } a or OR AND NOT NEAR field0 é 東 ¶ \u{301} ﷺ ½ „";
