@@ -97,7 +97,7 @@ pub(super) async fn keep_alive(
     call: Arc<Call>,
     requests: BoxStream<'static, Result<LeaseKeepAliveRequest, Error>>,
 ) -> Result<BoxStream<'static, Result<LeaseKeepAliveResponse, Error>>, Error> {
-    let permit = call.node.streams.acquire(call.principal_name())?;
+    let permit = call.node.streams.acquire_keepalive(call.principal_name())?;
     let mut has_renewed = false;
     let renewals = requests.map(move |request| {
         let _held_until_the_stream_ends = &permit;
@@ -152,6 +152,7 @@ pub(super) async fn time_to_live(
             let list = list.insert(call.store().await?.open_list());
             list.check(bytes, "Omit keys, and find them by their lease in the pages of a Range")?;
             call.resize_list(list, bytes).await?;
+            list.check_reserve(bytes)?;
             view = call.view_at_least(revision).await?;
         }
         let (newer, reservation) = call.reserve_response(view, size_bytes).await?;

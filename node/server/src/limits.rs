@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::request::reserve::MemoryReserve;
+
 /// Size of a connection's buffers: large enough to read a big value in a few calls, small enough to
 /// support many connections.
 pub(crate) const BUFFER_BYTES: usize = 64 * 1024;
@@ -44,6 +46,8 @@ pub struct AdmissionLimits {
     pub buffer_bytes_max: usize,
     /// The setting `storage.memory_bytes_max`, from which the memory for lists follows.
     pub memory_quota_bytes: u64,
+    /// The memory that large lists leave alone.
+    pub reserve: MemoryReserve,
     /// Percentage of time (1 to 100) that bulk requests get when they compete with ordinary writes.
     pub bulk_share_percent: u32,
     /// Maximum time that a bulk request waits for its turn.
@@ -68,6 +72,8 @@ pub struct StreamResources {
     pub app_connections_max: Option<usize>,
     /// The setting `http.buffer_bytes_max`.
     pub buffer_bytes_max: usize,
+    /// The memory that new streams leave alone.
+    pub reserve: MemoryReserve,
 }
 
 /// The initial flow-control window of an HTTP/2 stream: the data that a client can send per round

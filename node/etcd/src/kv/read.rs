@@ -202,6 +202,7 @@ async fn select(
         // The margin ends the loop even if the range keeps growing.
         list_bytes = (needed_bytes + needed_bytes / 8).min(list.bytes_max());
         Box::pin(call.resize_list(list, list_bytes)).await?;
+        list.check_reserve(list_bytes)?;
         view = call.read_view(true, Some(revision)).await?;
     }
 }

@@ -112,6 +112,9 @@ pub trait ListMemory: Send + Sync {
     /// Waits until this holds `bytes` in total. Fails at once with [`Code::ResultTooLarge`] and the
     /// `remedy` if the node could never spare them.
     fn hold(&mut self, bytes: usize, remedy: &'static str) -> BoxFuture<'_, Result<()>>;
+    /// Fails with [`Code::Overloaded`] if the node, with `more_bytes`, would be near its memory limit. It is cheap
+    /// to repeat.
+    fn check_reserve(&mut self, more_bytes: usize) -> Result<()>;
     /// Returns the present size of up to `limit` rows of a table, with [`LISTED_ROW_BYTES`] for each. It
     /// reads no value, ignores the offset, and may stop at a size that [`ListMemory::hold`] refuses.
     fn measure(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<usize>>;
@@ -119,6 +122,9 @@ pub trait ListMemory: Send + Sync {
 
 /// A list or a transaction needs no [`ListMemory`] up to this size, which is that of a stream's page.
 pub const UNRESERVED_BYTES_MAX: usize = 256 * 1024;
+
+/// A transaction that reads no more is not refused for the node's reserve. The pages of bulk changes are smaller.
+pub(crate) const UNCHECKED_TRANSACTION_BYTES_MAX: usize = 4 << 20;
 
 /// The runs of a live query.
 pub trait Subscription: Send {

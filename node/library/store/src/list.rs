@@ -66,6 +66,7 @@ impl Store {
                     let rows = limit - listed.entries.len() - 1;
                     reserved_bytes = bytes + memory.measure(rest, rows).await?;
                     memory.hold(reserved_bytes, TOO_LARGE_REMEDY).await?;
+                    memory.check_reserve(reserved_bytes)?;
                 }
             }
             listed.entries.push(entry);
@@ -95,10 +96,12 @@ pub trait Source: Send + Sync {
     fn decode<R>(
         &self,
         entries: Vec<Entry<Bytes>>,
-        decode: impl Fn(&Entry<Bytes>) -> Result<R>,
+        mut decode: impl FnMut(&Entry<Bytes>) -> Result<R>,
     ) -> Result<Vec<R>> {
         decode_all(entries.into_iter().map(|entry| decode(&entry)))
     }
+    /// Returns the means to check the node's reserve, if a list of `bytes` is large enough to be refused for it.
+    fn memory_to_check(&self, bytes: usize) -> Option<Box<dyn ListMemory>>;
     /// Returns the number of keys in the range of `request`.
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>>;
 }
@@ -119,6 +122,10 @@ impl Source for Store {
             }));
         }
         Box::pin(self.collect(request, limit))
+    }
+
+    fn memory_to_check(&self, bytes: usize) -> Option<Box<dyn ListMemory>> {
+        (bytes > UNRESERVED_BYTES_MAX).then(|| self.0.list_memory())?
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {
@@ -275,7 +282,13 @@ impl<T, K: Name, S: Source, O> List<T, K, S, O> {
         let request = self.take_request()?;
         let prefix_bytes = self.table_prefix.len();
         let listed = self.source.scan(request, self.limit).await?;
-        self.source.decode(listed.entries, |entry| entry.decode(prefix_bytes))
+        // A row may take many times its stored size. Half of a response with all rows must fit outside the reserve.
+        let bytes: usize = listed.entries.iter().map(|entry| entry.value.len()).sum();
+        let mut memory = self.source.memory_to_check(bytes);
+        self.source.decode(listed.entries, |entry| {
+            memory.as_mut().map_or(Ok(()), |memory| memory.check_reserve(bytes / 2))?;
+            entry.decode(prefix_bytes)
+        })
     }
 }
 

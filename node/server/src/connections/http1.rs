@@ -12,12 +12,17 @@ use hyper::body::{Body as _, Incoming};
 use crate::connections::body::{DrainLimits, RequestBody};
 use crate::connections::connection::{Connection, EncodingGuard};
 use crate::connections::guarded_body::GuardedBody;
+use crate::limits::BUFFER_BYTES;
+use crate::request::arrivals::{Refused, head_bytes};
 use crate::request::streams::IsStream;
+
+/// A request up to this size grows hyper's read buffer at most once.
+const SMALL_REQUEST_BYTES_MAX: usize = 16 * 1024;
 
 /// Handles one request on an HTTP/1 connection.
 pub(super) async fn handle(
     connection: Arc<Connection>,
-    request: Request<Incoming>,
+    mut request: Request<Incoming>,
 ) -> Result<Response<GuardedBody<EncodingGuard>>, !> {
     connection.begin_request();
     let (server, uri) = (&connection.server, request.uri());
@@ -27,6 +32,17 @@ pub(super) async fn handle(
     // A client that sends `Expect` withholds the body until it gets 100 Continue, which reading
     // would trigger.
     let is_body_sent = !request.headers().contains_key(EXPECT);
+    // A connection has one request, so the limit on connections suffices for small ones.
+    let streams = &server.node.streams;
+    let body_bytes = request.body().size_hint().exact().and_then(|it| usize::try_from(it).ok());
+    let (head_bytes, read_ahead_bytes) =
+        (head_bytes(&request), body_bytes.unwrap_or(usize::MAX).min(BUFFER_BYTES));
+    let is_large = head_bytes + read_ahead_bytes > SMALL_REQUEST_BYTES_MAX;
+    let permit = is_large.then(|| streams.arrivals.admit(head_bytes, read_ahead_bytes));
+    let is_refused = matches!(permit, Some(None));
+    if is_refused {
+        request.extensions_mut().insert(Refused);
+    }
     let request = request.map(|body| {
         if body.is_end_stream() {
             return Body::empty();
@@ -39,7 +55,7 @@ pub(super) async fn handle(
     });
     let mut response = connection.dispatch(request).await;
     if let Some(rest) = connection.unread_body().take()
-        && !(is_body_sent && DrainLimits::KEEP_ALIVE.drain(rest).await)
+        && !(is_body_sent && !is_refused && DrainLimits::KEEP_ALIVE.drain(rest).await)
     {
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         connection.enable_linger();
@@ -50,6 +66,9 @@ pub(super) async fn handle(
     } else if connection.server.node.is_stopping() {
         // Make the client send its next request elsewhere. Closing the connection later could race
         // with that request.
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    } else if is_large && streams.reserve.is_in_use() {
+        // Only that frees the buffer, which has grown.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
     }
     connection.set_streaming(response.extensions().get::<IsStream>().is_some());

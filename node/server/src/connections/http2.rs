@@ -40,7 +40,10 @@ use crate::connections::stream::transport::ClientStream;
 use crate::connections::stream_executor::StreamSet;
 use crate::connections::write_batcher::WriteBatcher;
 use crate::limits::STREAM_WINDOW_BYTES;
+use crate::request::arrivals::head_bytes;
+use crate::request::budget::Permit;
 use crate::request::buffers::BACKLOG_BYTES_MAX;
+use crate::request::rejections::Limit;
 use crate::request::streams::IsStream;
 
 /// Limits of one connection.
@@ -179,9 +182,16 @@ where
                     tracing::debug!(%error, "the client has not acknowledged the first settings");
                 }
             }
-            while let Some((request, sender)) = ready!(http2.poll_accept(cx)?) {
+            while let Some((request, mut sender)) = ready!(http2.poll_accept(cx)?) {
+                let permit = server.node.streams.arrivals.admit(head_bytes(&request), 0);
+                // The only request of a connection may be a probe. Clients repeat a refused stream.
+                if permit.is_none() && Arc::strong_count(&activity) > 1 {
+                    server.node.http_metrics.rejections.record(Some(Limit::Connections));
+                    sender.send_reset(h2::Reason::REFUSED_STREAM);
+                    continue;
+                }
                 let (connection, activity) = (Arc::clone(&connection), Arc::clone(&activity));
-                executor.execute(serve_stream(connection, activity, request, sender));
+                executor.execute(serve_stream(connection, activity, request, sender, permit));
             }
             Poll::Ready(Ok(()))
         });
@@ -222,6 +232,7 @@ async fn serve_stream(
     activity: Arc<ActivityTracker>,
     request: Request<RecvStream>,
     mut sender: SendResponse<ResponseChunk>,
+    _permit: Option<Permit>,
 ) {
     let response = {
         let mut response = pin!(handle_request(connection, activity, request));

@@ -310,7 +310,8 @@ fn http1_builder(limits: &RequestLimits) -> Builder {
     builder.half_close(true);
     builder
         .max_header_size(limits.header_bytes_max)
-        .max_buf_size(limits.header_bytes_max.max(BUFFER_BYTES));
+        // A connection keeps its buffer while it is idle.
+        .max_buf_size(limits.header_bytes_max.max(BUFFER_BYTES / 2));
     if limits.headers_max > HYPER_INLINE_HEADERS_MAX {
         builder.max_headers(limits.headers_max);
     }

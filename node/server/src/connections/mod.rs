@@ -48,6 +48,7 @@ use crate::connections::hosts::AllowedHosts;
 use crate::connections::proxies::TrustedProxies;
 use crate::connections::request_id::new_request_id;
 use crate::limits::RequestLimits;
+use crate::request::arrivals::Refused;
 use crate::request::metrics::{RouteMetrics, UNKNOWN_ROUTE};
 use crate::request::node_state::NodeState;
 use crate::request::problem::{Code, Problem};
@@ -185,6 +186,7 @@ impl Server {
     /// Enforces the limits that hyper does not enforce, or enforces less strictly, and validates
     /// the headers of a request for one of Hearth's own routes.
     pub fn validate_headers(&self, request: &Request) -> Result<(), Problem> {
+        request.extensions().get::<Refused>().map_or(Ok(()), |it| Err(it.problem()))?;
         let RequestLimits { uri_bytes_max, headers_max, .. } = self.limits;
         let uri_bytes = request.uri().path_and_query().map_or(0, |uri| uri.as_str().len());
         if uri_bytes > uri_bytes_max {

@@ -96,7 +96,7 @@ impl AdmissionGate {
             batch_operations: Budget::new(BATCH_OPERATIONS_MAX),
             scans: Budget::new(SCANS_MAX),
             buffers: Buffers::new(limits.buffer_bytes_max, limits.queue_timeout),
-            lists: ListBudget::new(limits.memory_quota_bytes),
+            lists: ListBudget::new(limits.memory_quota_bytes, limits.reserve),
             backups: Budget::new(BACKUPS_MAX),
         }
     }

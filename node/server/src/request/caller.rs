@@ -167,7 +167,7 @@ impl Caller {
     /// Returns the view by which a renewal is authorized, because it bypasses the log. It also
     /// bypasses the read budget, so that overload does not make sessions expire.
     pub async fn renewal_view(&self) -> Result<View, Problem> {
-        Ok(RaftStore::linearizable_view(self.store().await?).await?)
+        Ok(self.store().await?.session_view().await?)
     }
 
     /// Admits `work` within the principal's share. See [`AdmissionGate::admit`].

@@ -4,20 +4,25 @@
 //! time, and with which it may grow to the limit. That list never waits for memory again, so lists that
 //! grow while they hold memory cannot deadlock. A list above the limit is refused without a wait.
 //!
-//! Both sizes follow `storage.memory_bytes_max`, and so the memory of the node.
+//! Both sizes follow `storage.memory_bytes_max`, and so the memory of the node. They count the stored size of
+//! rows, and not what an application makes of them, so a read also checks the [`MemoryReserve`].
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use hearthdb_io::headroom::Headroom;
 
 use crate::request::budget::{Budget, Permit};
 use crate::request::buffers::Requester;
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
+use crate::request::reserve::MemoryReserve;
 
 /// The granularity of the pool.
 const UNIT_BYTES: usize = 64 * 1024;
+/// Time for which a check of the reserve holds. One takes about a fiftieth of it.
+const RESERVE_CHECK_INTERVAL: Duration = Duration::from_millis(1);
 /// Minimum size of the pool, and of the limit.
 const POOL_BYTES_MIN: u64 = 16 << 20;
 /// Maximum time that a list waits, unless it is [patient](crate::request::buffers).
@@ -26,6 +31,7 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(30);
 /// The pool and the turn of a node.
 pub struct ListBudget {
     quota_bytes: u64,
+    reserve: MemoryReserve,
     pool: Budget,
     turn: Budget,
     /// Has a clone for each list that waits.
@@ -36,6 +42,7 @@ pub struct ListBudget {
 pub struct ListReservation {
     budget: Arc<ListBudget>,
     bytes_max: usize,
+    checked_at: Option<Instant>,
     pool: Option<Permit>,
     turn: Option<Permit>,
 }
@@ -51,10 +58,10 @@ fn to_usize(bytes: u64) -> usize {
 }
 
 impl ListBudget {
-    pub(super) fn new(quota_bytes: u64) -> Arc<Self> {
+    pub(super) fn new(quota_bytes: u64, reserve: MemoryReserve) -> Arc<Self> {
         let pool_bytes = (full_limit_bytes(quota_bytes) / 8).max(POOL_BYTES_MIN);
         let pool = Budget::new(to_usize(pool_bytes) / UNIT_BYTES);
-        Arc::new(Self { quota_bytes, pool, turn: Budget::new(1), waiting: Arc::default() })
+        Arc::new(Self { quota_bytes, reserve, pool, turn: Budget::new(1), waiting: Arc::default() })
     }
 
     /// Returns an empty reservation, on a node whose state takes `used_bytes`. It may grow into half of
@@ -62,7 +69,13 @@ impl ListBudget {
     pub(super) fn open(self: &Arc<Self>, used_bytes: u64) -> ListReservation {
         let free_bytes = self.quota_bytes.saturating_sub(used_bytes);
         let bytes_max = to_usize(full_limit_bytes(self.quota_bytes) + free_bytes / 2);
-        ListReservation { budget: Arc::clone(self), bytes_max, pool: None, turn: None }
+        ListReservation {
+            budget: Arc::clone(self),
+            bytes_max,
+            checked_at: None,
+            pool: None,
+            turn: None,
+        }
     }
 
     /// Returns whether a list is waiting for memory.
@@ -87,6 +100,15 @@ impl ListReservation {
             );
             Problem::new(Code::ResultTooLarge, detail)
         })
+    }
+
+    /// Fails with 429 if the process, with `more_bytes`, would be in its reserve. It is cheap to repeat.
+    pub fn check_reserve(&mut self, more_bytes: usize) -> Result<(), Problem> {
+        if self.checked_at.is_none_or(|at| at.elapsed() >= RESERVE_CHECK_INTERVAL) {
+            self.budget.reserve.check(Headroom::Enough, more_bytes, "a large read or search")?;
+            self.checked_at = Some(Instant::now());
+        }
+        Ok(())
     }
 
     /// Like [`ListReservation::resize`], but returns false instead of waiting.
@@ -142,16 +164,22 @@ mod tests {
         for (quota, full, empty) in
             [(42, 42, 63), (154, 64, 141), (460, 115, 345), (2304, 576, 1728)]
         {
-            let budget = ListBudget::new(quota << 20);
+            let budget = ListBudget::new(quota << 20, MemoryReserve::default());
             let limits = [quota << 20, 0].map(|used| budget.open(used).bytes_max());
             assert_eq!(limits, [full * MIB, empty * MIB]);
         }
-        assert!(ListBudget::new(u64::MAX).open(0).check(usize::MAX / 2, "").is_ok());
+        assert!(
+            ListBudget::new(u64::MAX, MemoryReserve::default())
+                .open(0)
+                .check(usize::MAX / 2, "")
+                .is_ok()
+        );
     }
 
     #[test]
     fn one_list_at_a_time_grows_beyond_the_pool() {
-        let (budget, anyone) = (ListBudget::new(64 << 20), Requester::default());
+        let (budget, anyone) =
+            (ListBudget::new(64 << 20, MemoryReserve::default()), Requester::default());
         let [mut first, mut second, mut third] = [0; 3].map(|used| budget.open(used));
         assert!(first.try_resize(anyone, 8 * MIB) && second.try_resize(anyone, 8 * MIB));
         // The pool is full. The first takes the turn, and returns its part of the pool.

@@ -13,6 +13,7 @@
 pub mod access;
 mod activity;
 pub mod admission;
+pub(crate) mod arrivals;
 pub mod body;
 pub mod budget;
 pub mod buffers;
@@ -31,6 +32,7 @@ pub mod pacer;
 pub mod problem;
 pub mod record;
 pub mod rejections;
+pub mod reserve;
 pub(crate) mod store_cell;
 pub mod streams;
 pub(crate) mod throttle;

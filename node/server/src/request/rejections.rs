@@ -35,6 +35,7 @@ limits! {
     // Also covers `idempotency.keys_max`, which is rarely set.
     IdempotencyBytes "idempotency.bytes_max"
     LogReaders       "log.readers_max"
+    MemoryReserve    "memory.reserve"
     Proposals        "raft.proposals_max"
     DataBytes        "storage.data_bytes_max"
     DiskFree         "storage.disk_free_min"
@@ -52,7 +53,7 @@ impl RejectionCounters {
             "hearth_http_rejected_total",
             "Number of requests rejected because of a limit, by configuration key. If the \
              leader rejected the request, the key refers to the leader's configuration. \
-             The limits of headers, URIs and the `/cpu` queue are fixed.",
+             The limits of headers, URIs, the `/cpu` queue and the memory reserve are fixed.",
             &["key"],
         )?;
         // Create all counters up front, so that rates start at zero and no label lookup is needed

@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hearthdb_io::headroom::Headroom;
 use hearthdb_monitoring::metrics::{counter_vec, gauge};
 use prometheus::{IntCounter, IntGauge, Registry};
 
 use crate::limits::{StreamLimits, StreamResources};
+use crate::request::arrivals::Arrivals;
 use crate::request::budget::{Budget, Permit};
 use crate::request::problem::{Code, Problem};
 use crate::request::rejections::Limit;
+use crate::request::reserve::MemoryReserve;
 
 /// Streams leave a listener's connections divided by this to other requests.
 const FREE_CONNECTIONS_DIVISOR: usize = 8;
@@ -31,6 +34,9 @@ pub enum Listener {
 /// Limits the number of open streams and records stream metrics.
 pub struct Streams {
     limits: StreamLimits,
+    pub(crate) reserve: MemoryReserve,
+    /// The memory that connections hold for their requests.
+    pub(crate) arrivals: Arrivals,
     budget: Budget,
     api_connections: Budget,
     app_connections: Option<Budget>,
@@ -80,6 +86,8 @@ impl Streams {
         let event_units = resources.buffer_bytes_max / 2 / EVENT_UNIT_BYTES;
         Ok(Self {
             limits,
+            reserve: resources.reserve,
+            arrivals: Arrivals::new(resources.reserve),
             budget: Budget::new(limits.streams_max),
             api_connections: for_streams(resources.connections_max),
             app_connections: resources.app_connections_max.map(for_streams),
@@ -117,6 +125,20 @@ impl Streams {
 
     /// Acquires a permit for a stream that needs no connection of its own, such as one in gRPC.
     pub fn acquire(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
+        self.acquire_with(Headroom::Enough, principal)
+    }
+
+    /// Like [`Streams::acquire`], for a stream that renews leases. A refusal could delete their keys, so it may
+    /// use half of the reserve.
+    pub fn acquire_keepalive(&self, principal: Option<&str>) -> Result<StreamPermit, Problem> {
+        self.acquire_with(Headroom::Low, principal)
+    }
+
+    fn acquire_with(
+        &self,
+        least: Headroom,
+        principal: Option<&str>,
+    ) -> Result<StreamPermit, Problem> {
         let Some(permit) = self.budget.try_acquire(principal, 1) else {
             let detail = format!(
                 "the limit of {} streams and lock waits has been reached. Close some, or raise \
@@ -125,6 +147,7 @@ impl Streams {
             );
             return Err(Problem::new(Code::Overloaded, detail).with_limit(Limit::Streams));
         };
+        self.reserve.check(least, 0, "another stream or lock wait")?;
         self.open_streams.inc();
         Ok(StreamPermit {
             open_streams: self.open_streams.clone(),
@@ -155,7 +178,8 @@ impl Streams {
         if upgraded > connections.limit(principal).min(free) {
             return Err(self.no_connection(Listener::Application, principal));
         }
-        self.acquire(principal)
+        // It may keep a cache current, which may be what uses the reserve.
+        self.acquire_with(Headroom::Low, principal)
     }
 
     fn connections(&self, listener: Listener) -> (&Budget, Limit) {

@@ -21,6 +21,10 @@ use crate::transactions::scheduler::Scheduler;
 use crate::transactions::view::Freshness;
 use crate::transactions::{catalog, headroom, once, setup};
 
+/// A commit with more memory counts in the [backlog](crate::request::buffers).
+const UNCOUNTED_BYTES_MAX: usize = 512 * 1024;
+/// The memory of a read or a write in a commit, besides its data.
+const STEP_BYTES: usize = 128;
 /// With this ratio of their costs, a commit is a bulk request for its reads from about 1,000 on.
 const READS_PER_WRITE: usize = 8;
 
@@ -130,7 +134,7 @@ fn puts(commit: &Commit) -> impl Iterator<Item = (&str, &[u8])> {
 }
 
 async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Problem> {
-    let cost = cost(&commit);
+    let (cost, bytes) = (cost(&commit), memory_bytes(&commit));
     let Commit { reads, operations, once_record, catalog, revision, .. } = commit;
     let LocalAttempt { store, caller, view, slot, permit, once_key, .. } = attempt;
     let kind = match (&once_record, operations.is_empty()) {
@@ -150,6 +154,11 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     }
     let level = view.feature_level();
     drop((view, permit));
+    // Large commits take turns, and the application has already made them, so their number needs a bound.
+    let _backlog = match bytes > UNCOUNTED_BYTES_MAX {
+        true => Some(caller.store().await?.buffers.join_backlog(caller.principal_name(), bytes)?),
+        false => None,
+    };
     caller.pace(cost).await?;
     let in_flight = &store.scheduler.once_records;
     let _record_permit = match once_key.into_inner() {
@@ -173,6 +182,14 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
         }
         Err(problem) => Err(problem),
     }
+}
+
+fn memory_bytes(commit: &Commit) -> usize {
+    let bytes = commit.operations.iter().map(|operation| match operation {
+        Operation::Put { key, value, .. } => key.len() + value.len(),
+        _ => 0,
+    });
+    bytes.sum::<usize>() + (commit.operations.len() + commit.reads.keys.len()) * STEP_BYTES
 }
 
 fn written_keys(operation: &Operation) -> KeyRange {

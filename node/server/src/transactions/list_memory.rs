@@ -70,6 +70,10 @@ impl ListMemory for LocalListMemory {
         Box::pin(async move { Ok(self.hold(bytes, remedy).await?) })
     }
 
+    fn check_reserve(&mut self, more_bytes: usize) -> Result<()> {
+        Ok(self.reservation.check_reserve(more_bytes)?)
+    }
+
     fn measure(&self, request: PageRequest, limit: usize) -> BoxFuture<'_, Result<usize>> {
         Box::pin(async move { Ok(self.measure(request, limit).await?) })
     }

@@ -16,7 +16,7 @@ pub(crate) const QUOTA_BYTES_MIN: u64 = MIB;
 const RESERVED_BYTES: u64 = 256 * MIB;
 /// The part of the remaining memory that is the quota.
 const QUOTA_PERCENT: u64 = 60;
-/// The most that a connection to `app.listen` holds outside its handlers: hyper doubles its buffer of
+/// The most that a connection holds outside its handlers: hyper doubles its buffer of
 /// 64 KiB at most once.
 const CONNECTION_BYTES: u64 = 128 << 10;
 
@@ -39,9 +39,15 @@ pub(crate) fn fit_defaults(
             *setting = (*setting).min(ByteSize(whole_mib(fitting).max(8 * MIB)));
         }
     }
-    if !is_explicit("app_connections_max") {
-        let fitting = usize::try_from(limit_bytes / 4 / CONNECTION_BYTES).unwrap_or(usize::MAX);
-        settings.app_connections_max = settings.app_connections_max.min(fitting);
+    // A connection to the API holds at most half as much, and usually 20 KiB.
+    for (key, setting, bytes) in [
+        ("app_connections_max", &mut settings.app_connections_max, limit_bytes / 4),
+        ("http_connections_max", &mut settings.http_connections_max, limit_bytes),
+    ] {
+        if !is_explicit(key) {
+            *setting =
+                (*setting).min(usize::try_from(bytes / CONNECTION_BYTES).unwrap_or(usize::MAX));
+        }
     }
     let fitting =
         whole_mib(limit_bytes.saturating_sub(RESERVED_BYTES).saturating_mul(QUOTA_PERCENT) / 100);

@@ -9,6 +9,7 @@ use hearthdb_raft::{BootstrapPolicy, MembershipOptions, StoreOptions, TRANSFER_T
 use hearthdb_server::addresses::TrustConfig;
 use hearthdb_server::audit;
 use hearthdb_server::limits::{AdmissionLimits, EtcdLimits, RequestLimits, StreamLimits};
+use hearthdb_server::request::reserve::MemoryReserve;
 use hearthdb_server::security::files::{HttpsFiles, PeerFiles, SecurityFiles};
 use hearthdb_state::types::member::Member;
 use tracing::level_filters::LevelFilter;
@@ -288,6 +289,7 @@ fn admission_limits(s: &Settings) -> Result<AdmissionLimits, InvalidSetting> {
         queue_timeout: s.http_queue_timeout,
         buffer_bytes_max: to_usize_bytes("http.buffer_bytes_max", s.http_buffer_bytes_max)?,
         memory_quota_bytes: s.storage_memory_bytes_max.map_or(u64::MAX, |size| size.as_u64()),
+        reserve: MemoryReserve { limit_bytes: hearthdb_sys::memory_limit_bytes() },
         bulk_share_percent: s.http_bulk_share_percent,
         bulk_timeout: s.request_timeout,
     })

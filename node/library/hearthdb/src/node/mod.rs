@@ -122,6 +122,9 @@ pub(crate) async fn serve(
     for warning in options.warnings() {
         tracing::warn!("{warning}");
     }
+    if let Err(error) = hearthdb_sys::disable_huge_pages() {
+        tracing::warn!(%error, "failed to turn off transparent huge pages, so memory may not be returned");
+    }
     if config::memory::has_wasteful_allocator() {
         tracing::warn!(
             "this program uses glibc's allocator, with which a node under lasting load can take \
@@ -362,6 +365,7 @@ fn new_state(
         connections_max: options.connections_max,
         app_connections_max: options.app.listen.as_ref().map(|_| options.app.connections_max),
         buffer_bytes_max: options.admission.buffer_bytes_max,
+        reserve: options.admission.reserve,
     };
     let streams = Streams::register(options.stream_limits, resources, &registry)?;
     let diagnostics = Diagnostics::new(

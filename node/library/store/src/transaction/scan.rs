@@ -10,7 +10,9 @@ use hearthdb_api::kv::PAGE_KEYS_MAX;
 use hearthdb_model::index::IndexDefinition;
 use serde::de::DeserializeOwned;
 
-use crate::backend::{self, Expiry, KeyRange, PageRequest, Projection};
+use crate::backend::{
+    self, Expiry, KeyRange, ListMemory, PageRequest, Projection, UNCHECKED_TRANSACTION_BYTES_MAX,
+};
 use crate::list::{Listed, Source, decode_all};
 use crate::packed_keys::PackedKeys;
 use crate::read::page_limit;
@@ -310,11 +312,15 @@ impl Source for &Transaction {
     fn decode<R>(
         &self,
         entries: Vec<Entry<Bytes>>,
-        decode: impl Fn(&Entry<Bytes>) -> Result<R>,
+        decode: impl FnMut(&Entry<Bytes>) -> Result<R>,
     ) -> Result<Vec<R>> {
         let rows = decode_all(entries.iter().map(decode));
         self.writes.lock().record_listed(entries);
         rows
+    }
+
+    fn memory_to_check(&self, bytes: usize) -> Option<Box<dyn ListMemory>> {
+        (bytes > UNCHECKED_TRANSACTION_BYTES_MAX).then(|| self.snapshot.list_memory())?
     }
 
     fn count(&self, request: PageRequest) -> BoxFuture<'_, Result<u64>> {

@@ -17,8 +17,8 @@ use tokio::task::coop::unconstrained;
 
 use crate::backend::{
     Attempt, CONCURRENT_READS_MAX, Catalog, Commit, CommitOutcome, KeyRange, LaterReleases,
-    ListMemory, OnceRequest, Operation, Page, PageRequest, ReadSet, UNRESERVED_BYTES_MAX,
-    UnnamedEntry,
+    ListMemory, OnceRequest, Operation, Page, PageRequest, ReadSet,
+    UNCHECKED_TRANSACTION_BYTES_MAX, UNRESERVED_BYTES_MAX, UnnamedEntry,
 };
 use crate::read::{count_of, page_limit};
 use crate::transaction::range_set::RangeSet;
@@ -191,7 +191,12 @@ impl Snapshot {
             let Some(memory) = &mut *memory else { return Ok(()) };
             // Concurrent reads may have added to it.
             let bytes = self.reads.lock().bytes.min(TRANSACTION_READ_BYTES_MAX);
-            memory.hold(bytes, TOO_LARGE_REMEDY).await
+            memory.hold(bytes, TOO_LARGE_REMEDY).await?;
+            if bytes > UNCHECKED_TRANSACTION_BYTES_MAX {
+                memory.check_reserve(bytes)
+            } else {
+                Ok(())
+            }
         };
         // Boxed, so that it does not enlarge the future of every read.
         Box::pin(self.read(name, hold)).await
