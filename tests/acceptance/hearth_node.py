@@ -1,6 +1,9 @@
 """Starts the nodes and clusters of every script, in a sandbox. Needs only the standard library."""
 
 import http.client
+import pathlib
+import re
+import time
 
 from etcd_scenarios.sandbox import TIMEOUT_SECONDS, beside_hearthd, ensure, kill, wait_until
 
@@ -60,6 +63,31 @@ class Node:
     def kill(self):
         if self.process:
             kill(self.process)
+
+
+def create_cgroup(sandbox, name, limit_bytes):
+    """Returns the directory of a new cgroup without swap. The sandbox fails if the kernel kills a process in it."""
+    root = pathlib.Path("/sys/fs/cgroup")
+    if (root / "cgroup.controllers").exists():
+        cgroup, events = root / name, "memory.events"
+        limits = {"memory.max": limit_bytes, "memory.swap.max": 0}
+    else:
+        cgroup, events = root / "memory" / name, "memory.oom_control"
+        limits = {"memory.limit_in_bytes": limit_bytes, "memory.swappiness": 0}
+
+    def remove():
+        text = (cgroup / events).read_text()
+        # The node's local programs outlive it for a moment.
+        while (cgroup / "cgroup.procs").read_text():
+            time.sleep(0.1)
+        cgroup.rmdir()
+        ensure(not re.search(r"^oom_kill [1-9]", text, re.M), f"the kernel has killed a process in {name}")
+
+    cgroup.mkdir()
+    sandbox.callback(remove)
+    for file, value in limits.items():
+        (cgroup / file).write_text(str(value))
+    return cgroup
 
 
 def initial_cluster(nodes, route=lambda peer: peer):
