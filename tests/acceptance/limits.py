@@ -28,7 +28,7 @@ DOCS = pathlib.Path(__file__).resolve().parents[2] / "docs"
 # 400 KB when they are decoded.
 LARGE, DENSE = 100_000, 110_000
 # More than the node accepts.
-CONNECTIONS = 2200
+CONNECTIONS = 1200
 TIMEOUT_SECONDS = 600
 
 
@@ -271,7 +271,7 @@ LOADS = {
     ),
     "idle connections": many(CONNECTIONS, "PUT /v1/kv/scratch/x", "x" * 200 * KIB, PADDING, linger_seconds=1),
     "small requests": together(many(1100, "PUT /v1/kv/scratch/{n}", rounds=2), many(1100, "GET /v1/kv/x", rounds=2)),
-    "HTTP/2 streams": together(http2(300, f"/v1/kv/{note(LARGE)}"), http2(1500, "/v1/txn", (), 0x4, b"{")),
+    "HTTP/2 streams": together(http2(300, f"/v1/kv/{note(LARGE)}"), http2(CONNECTIONS, "/v1/txn", (), 0x4, b"{")),
     "HTTP/2 headers": together(*(
         http2(100, path, [("x-padding", "x" * 16_000), ("content-type", "application/grpc")], 0x4, b"\0")
         for path in ("/v1/txn", "/etcdserverpb.KV/Put")
@@ -323,7 +323,7 @@ LOADS = {
     "followers": followers,
 }
 # The loads that come nearest to the limit, and are quick without optimisation.
-QUICK = "idle connections", "HTTP/2 headers", "library transactions", "dense lists", "search pages"
+QUICK = "idle connections", "HTTP/2 streams", "library transactions", "dense lists", "search pages"
 
 # For each row of a table of limits, how its first cell begins, and its load. `None` is a limit that takes no
 # memory of a node beyond its quota, such as a time.
@@ -409,25 +409,33 @@ async def fill(node):
             pass
 
 
+async def run_load(node, name):
+    """Returns whether any request was served."""
+    started, peak_mib = time.monotonic(), 0
+    task = asyncio.ensure_future(asyncio.wait_for(LOADS[name](node), TIMEOUT_SECONDS))
+    while node.process.poll() is None and not (await asyncio.wait([task], timeout=0.05))[0]:
+        peak_mib = max(peak_mib, node.memory_mib())
+    await asyncio.sleep(0.05)
+    ensure(node.process.poll() is None, f"{name}: the {node.name} node has ended, after {peak_mib} MiB")
+    statuses = dict(sorted(collections.Counter(task.result()).items()))
+    print(f"{node.name:5} {name:24} {time.monotonic() - started:4.1f} s {peak_mib:3} MiB {statuses}", flush=True)
+    await node.call("PUT /v1/kv/marker")
+    while (await node.call("DELETE /v1/kv?prefix=scratch/", "", [413]))[0] == 413:
+        for digit in range(10):
+            await node.call(f"DELETE /v1/kv?prefix=scratch/{digit}", "", [413])
+    return any(200 <= status < 300 for status in statuses)
+
+
 async def run_loads(node, names):
     await prepare(node)
     for name in names:
         if node.name == "full":
             await fill(node)
-        started, peak_mib = time.monotonic(), 0
-        task = asyncio.ensure_future(asyncio.wait_for(LOADS[name](node), TIMEOUT_SECONDS))
-        while node.process.poll() is None and not (await asyncio.wait([task], timeout=0.05))[0]:
-            peak_mib = max(peak_mib, node.memory_mib())
-        await asyncio.sleep(0.05)
-        ensure(node.process.poll() is None, f"{name}: the {node.name} node has ended, after {peak_mib} MiB")
-        statuses = dict(sorted(collections.Counter(task.result()).items()))
-        print(f"{node.name:5} {name:24} {time.monotonic() - started:4.1f} s {peak_mib:3} MiB {statuses}", flush=True)
-        # A load that is wrong would be refused, and prove nothing.
-        ensure(node.name == "full" or any(200 <= it < 300 for it in statuses), f"{name}: nothing was served")
-        await node.call("PUT /v1/kv/marker")
-        while (await node.call("DELETE /v1/kv?prefix=scratch/", "", [413]))[0] == 413:
-            for digit in range(10):
-                await node.call(f"DELETE /v1/kv?prefix=scratch/{digit}", "", [413])
+        # A load that is only refused proves nothing. The node may have yet to return the memory of the last.
+        deadline = time.monotonic() + 60
+        while not await run_load(node, name) and node.name == "empty":
+            ensure(time.monotonic() < deadline, f"{name}: nothing was served")
+            await asyncio.sleep(2)
 
 
 async def run_all(nodes, names):

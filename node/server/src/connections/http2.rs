@@ -187,6 +187,10 @@ where
                 // The only request of a connection may be a probe. Clients repeat a refused stream.
                 if permit.is_none() && Arc::strong_count(&activity) > 1 {
                     server.node.http_metrics.rejections.record(Some(Limit::Connections));
+                    // h2 keeps the memory of a connection's streams until that ends.
+                    if server.node.streams.reserve.is_in_use() {
+                        return Poll::Ready(Ok(()));
+                    }
                     sender.send_reset(h2::Reason::REFUSED_STREAM);
                     continue;
                 }

@@ -38,3 +38,32 @@ impl MemoryReserve {
         })
     }
 }
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::limits::{StreamLimits, StreamResources};
+    use crate::request::list_memory::ListBudget;
+    use crate::request::streams::Streams;
+
+    #[test]
+    fn streams_and_lists_are_refused_only_in_the_reserve() {
+        for (limit_bytes, refusal) in [(1, Some(Limit::MemoryReserve)), (1 << 50, None)] {
+            let reserve = MemoryReserve { limit_bytes: Some(limit_bytes) };
+            let limits = StreamLimits { streams_max: 1, heartbeat_interval: Duration::ZERO };
+            let resources = StreamResources {
+                connections_max: 8,
+                app_connections_max: None,
+                buffer_bytes_max: 1,
+                reserve,
+            };
+            let streams = Streams::register(limits, resources, &Default::default()).unwrap();
+            assert_eq!(streams.acquire(None).err().and_then(|it| it.limit()), refusal);
+            let check = |bytes| ListBudget::new(0, reserve).open(0).check_reserve(bytes).err();
+            assert_eq!(check(0).and_then(|it| it.limit()), refusal);
+            assert!(check(1 << 50).is_some());
+        }
+    }
+}

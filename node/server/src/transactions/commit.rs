@@ -155,8 +155,11 @@ async fn send(attempt: LocalAttempt, commit: Commit) -> Result<CommitOutcome, Pr
     let level = view.feature_level();
     drop((view, permit));
     // Large commits take turns, and the application has already made them, so their number needs a bound.
+    // Encoding one copies it.
     let _backlog = match bytes > UNCOUNTED_BYTES_MAX {
-        true => Some(caller.store().await?.buffers.join_backlog(caller.principal_name(), bytes)?),
+        true => {
+            Some(caller.store().await?.buffers.join_backlog(caller.principal_name(), 2 * bytes)?)
+        }
         false => None,
     };
     caller.pace(cost).await?;

@@ -39,10 +39,10 @@ pub(crate) fn fit_defaults(
             *setting = (*setting).min(ByteSize(whole_mib(fitting).max(8 * MIB)));
         }
     }
-    // A connection to the API holds at most half as much, and usually 20 KiB.
+    // Most connections to the API hold 20 KiB.
     for (key, setting, bytes) in [
         ("app_connections_max", &mut settings.app_connections_max, limit_bytes / 4),
-        ("http_connections_max", &mut settings.http_connections_max, limit_bytes),
+        ("http_connections_max", &mut settings.http_connections_max, limit_bytes / 2),
     ] {
         if !is_explicit(key) {
             *setting =

@@ -191,7 +191,7 @@ keys! {
         pub shutdown_timeout: Duration,
         /// Maximum number of open client connections, including those to etcd.listen. Further
         /// connections wait to be accepted. The default is lowered to fit the file descriptor limit
-        /// (ulimit -Hn), and to 8 for each MiB of memory
+        /// (ulimit -Hn), and to 4 for each MiB of memory
         #[arg(default_value_t = 20_000, value_name = "N")]
         pub http_connections_max: usize,
         /// Maximum time for a client to send the request headers
