@@ -382,7 +382,7 @@ def check_table():
     tables = r"^\| (?:Limit|Item \| (?:Limit|Maximum)|Resource \| Total) \|.*\n.*\n((?:\|.*\n)+)"
     for page in DOCS.rglob("*.md"):
         name = str(page.relative_to(DOCS))
-        cells = re.findall(r"^\| (.*?) \|", "".join(re.findall(tables, page.read_text(), re.M)), re.M)
+        cells = re.findall(r"^\| (.*?) \|", "".join(re.findall(tables, page.read_text(), re.MULTILINE)), re.MULTILINE)
         loads = LIMITS.get(name, {})
         found = [max(filter(cell.startswith, loads), key=len, default=cell) for cell in cells]
         differences = collections.Counter(found)
