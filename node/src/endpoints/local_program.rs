@@ -9,14 +9,14 @@ use axum::http::header::{ALLOW, CONTENT_TYPE, EXPECT, X_CONTENT_TYPE_OPTIONS};
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
-use hearthdb_api::headers::{HEARTH_EXIT_STATUS, HEARTH_QUEUE};
+use hearthdb_api::headers::HEARTH_EXIT_STATUS;
 use hearthdb_compute::local_program::buffers::Buffer;
 use hearthdb_compute::local_program::error::LocalProgramError;
 use hearthdb_compute::local_program::{LocalProgram, RunResult};
 use hearthdb_compute::pool::ComputeResult;
 use hearthdb_http::endpoint::{Endpoint, erase};
 use hearthdb_http::extract::body::LimitedBody;
-use hearthdb_http::extract::{Input, RequestHead, RequestOrigin};
+use hearthdb_http::extract::{Input, RequestHead, RequestOrigin, header_flag};
 use hearthdb_http::permissions::Permission;
 use hearthdb_server::connections::parameters::reject_query;
 use hearthdb_server::request::problem::{Code, Problem};
@@ -107,13 +107,8 @@ async fn post(
     Ok((headers, output.map_or_default(Bytes::from_owner)).into_response())
 }
 
-/// Parses `Hearth-Queue`.
 fn may_queue(headers: &HeaderMap) -> Result<bool> {
-    match headers.get(HEARTH_QUEUE).map(HeaderValue::as_bytes) {
-        None | Some(b"true") => Ok(true),
-        Some(b"false") => Ok(false),
-        Some(_) => Err(Problem::new(Code::InvalidHeader, "Hearth-Queue: must be true or false")),
-    }
+    Ok(header_flag(headers, "Hearth-Queue")?.unwrap_or(true))
 }
 
 /// Runs the program, after a wait in the queue if that is necessary and allowed.

@@ -214,7 +214,11 @@ fn fetch_document(node: &TestNode) -> OpenApiDocument {
 #[test]
 #[ignore = "slow: sends many generated requests"]
 fn parameter_validation_matches_schema() {
-    let flags = ["--compute-local-program-path", "/bin/sh", "--request-timeout", "20ms"];
+    let flags = [
+        "--compute-local-program-path=/bin/sh",
+        "--compute-local-program-post",
+        "--request-timeout=20ms",
+    ];
     let node = TestNode::start_ready(&flags);
     let document = fetch_document(&node);
     let (mut failures, mut cases) = (String::new(), 0);

@@ -21,6 +21,7 @@ use hearthdb_server::status::backups::announce_download;
 #[cfg(test)]
 use crate::extract::consistency::ReadQuery;
 use crate::extract::consistency::read_view;
+use crate::extract::header_flag;
 use crate::openapi::errors;
 
 errors!(BackupErrors: InvalidParameter, Overloaded, NoLeader);
@@ -57,7 +58,7 @@ pub async fn backup(
     let parameters = Parameters::parse(&uri, &[consistency, max_staleness, "omit_damaged"])?;
     let consistency = Consistency::from_parameters(&parameters)?;
     let omits_damaged = parameters.flag("omit_damaged")?;
-    let awaits_confirmation = request_headers.get(HEARTH_CONFIRM).is_some_and(|it| it == "true");
+    let awaits_confirmation = header_flag(&request_headers, "Hearth-Confirm")?.unwrap_or(false);
     let store = caller.store().await?;
     let permit = caller.admit(Work::Backup).await?;
     let (view, headers) = read_view(&caller, consistency, None).await?;

@@ -17,8 +17,9 @@ use std::time::Instant;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Uri};
+use axum::http::{HeaderMap, HeaderValue, Uri};
 use hearthdb_server::connections::connection::Connection;
+use hearthdb_server::request::problem::{Code, Problem};
 use hearthdb_server::transactions::scheduler::Scheduler;
 
 /// Input that is rejected unless the endpoint declares it.
@@ -70,4 +71,11 @@ impl<S: Sync> FromRequestParts<S> for RequestHead {
             scheduler: parts.extensions.remove(),
         })
     }
+}
+
+/// Returns the header `name` if the request has it. Fails with 400 unless it is `true` or `false`.
+pub fn header_flag(headers: &HeaderMap, name: &str) -> Result<Option<bool>, Problem> {
+    let parse = |value: &HeaderValue| value.to_str().ok()?.parse().ok();
+    let invalid = || Problem::new(Code::InvalidHeader, format!("{name}: must be true or false"));
+    headers.get(name).map(|value| parse(value).ok_or_else(invalid)).transpose()
 }

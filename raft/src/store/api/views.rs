@@ -113,8 +113,12 @@ impl RaftStore {
         self.linearize(|| self.read_barrier.catch_up()).await
     }
 
-    /// Like [`RaftStore::catch_up_with_leader`], but does not wait for the removal of expired keys.
+    /// Like [`RaftStore::catch_up_with_leader`], but does not wait for the removal of expired keys, once a
+    /// linearizable read has confirmed the state. Tokens are accepted only after that.
     pub(super) async fn catch_up_ungated(&self) -> Result<(), ReadError> {
+        if !self.state.is_confirmed() {
+            return self.linearizable_view().await.map(drop);
+        }
         self.linearize(|| self.read_barrier.catch_up_ungated()).await
     }
 
@@ -125,11 +129,7 @@ impl RaftStore {
     /// See [`RaftStore::linearizable_view`].
     pub async fn session_view(&self) -> Result<View, ReadError> {
         self.catch_up_ungated().await?;
-        if self.state.is_confirmed() {
-            self.unchecked_view()
-        } else {
-            self.linearizable_view().await
-        }
+        self.unchecked_view()
     }
 
     /// Calls `read` on this node's latest state, even if the node is quarantined. Unlike a view, this does

@@ -640,7 +640,8 @@ fn every_limit_is_a_configuration_key() {
     };
     // These belong to hearthd, or are constants whose labels are the keys that once set them.
     let fixed = [Limit::CpuWaiting, Limit::ProgramsWaiting, Limit::Headers, Limit::UriBytes];
-    for limit in Limit::ALL {
+    // The reserve follows the memory of the node, and has no section.
+    for limit in Limit::ALL.iter().filter(|limit| **limit != Limit::MemoryReserve) {
         let (section, name) = limit.key().split_once('.').unwrap();
         let (_, keys) = configuration.split_once(&format!("[{section}]\n")).unwrap();
         let (keys, _) = keys.split_once("\n[").unwrap_or((keys, ""));
