@@ -2,14 +2,16 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::TryStreamExt;
 use hearth::testing::Cluster;
 use hearth::{App, BoxError, Job, Queue, Result, Schedule, Store, Table, Transaction};
+use hearthdb_store::queue::layout::JobState;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::sleep;
 
-use crate::{config, empty_app, wait_until};
+use crate::{TIMEOUT, config, empty_app, wait_until};
 
 const TICKS: Queue<()> = Queue::new("ticks").backoff(Duration::from_millis(10));
 /// The payload is a document and its version.
@@ -124,8 +126,18 @@ async fn no_slot_has_two_jobs_and_no_edit_is_lost() {
     }
 
     let store = cluster.store(0);
-    let jobs = || store.list(Table::<()>::new("hearth/queues/copies/")).count();
-    wait_until("all copies are complete", async || jobs().await.unwrap() == 0).await;
+    let are_complete = async || {
+        // On a busy machine, a job can resume just before each of the three faults that interrupt it.
+        for (job, row) in
+            store.jobs("copies", JobState::Failed).try_collect::<Vec<_>>().await.unwrap()
+        {
+            assert_eq!(row.unwrap().interruptions, Some(3));
+            store.retry_job("copies", job).await.unwrap();
+        }
+        let jobs = store.list(Table::<()>::new("hearth/queues/copies/")).names().await.unwrap();
+        jobs.is_empty().ok_or_else(|| format!("{jobs:?}"))
+    };
+    hearthdb_testkit::wait::until(TIMEOUT, "all copies are complete", are_complete).await.unwrap();
     assert_eq!(values(&store, COPIED).await, values(&store, VERSIONS).await, "lost edits");
     assert_eq!(values(&store, REGRESSIONS).await, [], "outdated copies");
     let slots = values(&store, SLOTS).await;
