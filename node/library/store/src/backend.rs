@@ -123,7 +123,7 @@ pub trait ListMemory: Send + Sync {
 /// A list or a transaction needs no [`ListMemory`] up to this size, which is that of a stream's page.
 pub const UNRESERVED_BYTES_MAX: usize = 256 * 1024;
 
-/// A transaction that reads no more is not refused for the node's reserve. The pages of bulk changes are smaller.
+/// A transaction that reads no more is not refused for the node's reserve.
 pub(crate) const UNCHECKED_TRANSACTION_BYTES_MAX: usize = 4 << 20;
 
 /// The runs of a live query.

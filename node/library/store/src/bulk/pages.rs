@@ -80,6 +80,7 @@ pub struct PageCursor<'a> {
 impl<'a> PageCursor<'a> {
     /// Returns a cursor that may end after any step.
     pub fn new(tx: &'a Transaction, keys: &'a [String], step_rows: usize) -> Self {
+        tx.mark_bulk();
         Self { tx, keys, step_rows, deadline: Some(Instant::now() + PAGE_TIME_MAX), visited: 0 }
     }
 

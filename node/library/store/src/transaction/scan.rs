@@ -30,6 +30,11 @@ const FIRST_PAGE_ROWS: usize = 32;
 const SKIPPED_ROWS_MIN: usize = 16;
 
 impl Transaction {
+    /// Makes this a page of a bulk change.
+    pub(crate) fn mark_bulk(&self) {
+        self.snapshot.is_bulk.get_or_init(|| ());
+    }
+
     /// Returns `request` by the rule of `::lower` that its index has.
     pub(crate) async fn resolve(&self, mut request: PageRequest) -> Result<PageRequest> {
         if let Some(unicode) = request.take_unicode()

@@ -42,6 +42,8 @@ pub(super) struct Snapshot {
     reads: Mutex<Reads>,
     /// The node's memory for the reads, once they are large.
     memory: tokio::sync::Mutex<Option<Box<dyn ListMemory>>>,
+    /// Whether this is a page of a bulk change, which the node's reserve never refuses.
+    pub(super) is_bulk: OnceLock<()>,
     abandoned: Notify,
     /// Shared by the reads in progress.
     reading: Arc<()>,
@@ -84,6 +86,7 @@ impl Snapshot {
             attempt,
             reads: Mutex::default(),
             memory: <_>::default(),
+            is_bulk: OnceLock::new(),
             abandoned: Notify::new(),
             reading: Arc::default(),
             cached_catalog: OnceLock::new(),
@@ -192,7 +195,7 @@ impl Snapshot {
             // Concurrent reads may have added to it.
             let bytes = self.reads.lock().bytes.min(TRANSACTION_READ_BYTES_MAX);
             memory.hold(bytes, TOO_LARGE_REMEDY).await?;
-            if bytes > UNCHECKED_TRANSACTION_BYTES_MAX {
+            if bytes > UNCHECKED_TRANSACTION_BYTES_MAX && self.is_bulk.get().is_none() {
                 memory.check_reserve(bytes)
             } else {
                 Ok(())
