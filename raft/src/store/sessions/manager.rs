@@ -174,8 +174,8 @@ impl SessionManager {
             let elapsed = std::mem::replace(&mut last_tick, Instant::now()).elapsed();
             match (was_healthy, !was_paused && self.is_healthy()) {
                 (_, false) => was_healthy = false,
-                // An outage lasts until the gate opens, because a restarted node serves no client before.
-                // A gate that slow removals have closed is no outage: renewals do not wait for it.
+                // Timers restart only when the expiry gate opens, because a restarted node rejects renewals until then.
+                // If only slow removals have closed it, they keep running, because renewals do not wait for it.
                 (false, true) if !self.proposer.expiry_gate.is_open() => {}
                 (false, true) => {
                     was_healthy = true;
